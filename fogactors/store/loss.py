@@ -48,7 +48,7 @@ MAX_EVENTS: Final = 100
 KEEP_MS: Final = 400 * 24 * 3600 * 1000
 """The time to live of the keys after the last mark, in milliseconds. It exceeds the maximum delay of a task."""
 WARN_FOR: Final = timedelta(days=1)
-"""How long a loss is reported, unless it is acknowledged. This matches the default lifetime of an idempotency key."""
+"""The period during which an unacknowledged loss is reported. It matches the default lifetime of an idempotency key."""
 
 GAPS: Final = "fog:loss:gaps"
 EVENTS: Final = "fog:loss:events"

@@ -69,7 +69,7 @@ async def test_broker_that_rejects_the_login_is_skipped(monkeypatch):
 
 
 @pytest.mark.asyncio
-async def test_rejected_login_is_reported_instead_of_a_broker_that_is_down(monkeypatch):
+async def test_raises_access_refused_if_no_broker_accepts_the_login(monkeypatch):
     async with api("401 Unauthorized") as rejecting:
         with pytest.raises(AccessRefused):
             await chosen(monkeypatch, rejecting, DOWN)
