@@ -226,7 +226,8 @@ class Connector:
                 return pair
             silent.append(pair)
             state = await pair.test(min(self._prompt_s, (deadline - loop_time()) / 2))
-            if state in ("silent", "unreachable") or not pair.is_open:  # It may close right after the confirm.
+            # The connection may close immediately after the broker confirms the test message.
+            if state in ("silent", "unreachable") or not pair.is_open:
                 raise BusUnavailable(f"{self._resolved.address(index)}: did not confirm a test message")
             return silent.pop()
 
