@@ -12,7 +12,9 @@ from fogactors.ops.probe import TIMEOUT_S, ask, lines
 
 
 def probe(
-    question: Annotated[Literal["livez", "readyz"], typer.Argument(help="The check to run: liveness or readiness.")],
+    question: Annotated[
+        Literal["livez", "startupz", "readyz"], typer.Argument(help="The check to run: liveness, startup or readiness.")
+    ],
     timeout: Annotated[float, typer.Option("--timeout", metavar="SECONDS", help="How long to wait.")] = TIMEOUT_S,
     json: Json = False,
 ) -> None:

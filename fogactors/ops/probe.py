@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 from fogactors.util.text import printable
 
-QUESTIONS: Final = ("livez", "readyz")
+QUESTIONS: Final = ("livez", "startupz", "readyz")
 TIMEOUT_S: Final = 3.0
 
 _HOST: Final = "127.0.0.1"

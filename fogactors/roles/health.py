@@ -23,9 +23,10 @@ from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 Check = Callable[[], str | None]
 """A function that returns a short description of a problem, or `None` if there is no problem."""
 
-ProbeKind = Literal["livez", "readyz"]
+ProbeKind = Literal["livez", "startupz", "readyz"]
 
 OK: Final = "ok"
+STARTING: Final = "starting"
 LOOP: Final = "loop"
 PROGRAM: Final = "program"
 STORE: Final = "redis"
@@ -47,8 +48,9 @@ class Report:
 class Health:
     """The health checks of one process.
 
-    The process is live as long as its event loop is responsive. It is ready if it is live and every check passes. A
-    broker outage therefore affects only readiness, and does not cause waiting processes to be restarted.
+    The process is live as long as its event loop is responsive. It has started if it is live and has completed its
+    startup. It is ready if it is live and every check passes. A later broker outage therefore affects only readiness,
+    and does not cause waiting processes to be restarted.
 
     `dead_s` is the number of seconds that the event loop may be blocked before it is considered dead. The heartbeat
     uses the same threshold. If the value is too low, a handler that blocks briefly can get a healthy container killed.
@@ -56,7 +58,7 @@ class Health:
 
     def __init__(self, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> None:
         self.dead_s = dead_s
-        self.program = "starting"
+        self.program = STARTING
         """The program's overall status. It changes to `ok` when startup is complete."""
         self.workers: Callable[[], dict[str, str]] = dict
         """A function that returns the results of the checks in this process's worker processes."""
@@ -87,6 +89,8 @@ class Health:
         checks = {LOOP: OK}
         if silent_s >= self.dead_s:
             checks[LOOP] = f"blocked for {silent_s:.0f} s"
+        if question == "startupz" and self.program == STARTING:
+            checks[PROGRAM] = STARTING
         if question == "readyz":
             checks[PROGRAM] = self.program
             # A check that has not run yet must not count as passed.

@@ -18,8 +18,8 @@ pytestmark = [
 ]
 
 
-async def is_live(port: int) -> bool:
-    command = ["bash", str(IMAGES / "fogactors/is-live")]
+async def is_live(port: int, *probe: str) -> bool:
+    command = ["bash", str(IMAGES / "fogactors/is-live"), *probe]
     process = await anyio.run_process(command, env={"FOGACTORS_PROBE__PORT": str(port)}, check=False)
     return process.returncode == 0
 
@@ -29,6 +29,17 @@ async def test_exit_code_matches_liveness_check(dead_s, expected):
     server = ProbeServer("127.0.0.1", 0, Health(dead_s=dead_s))
     try:
         assert await is_live(server.address[1]) == expected
+    finally:
+        server.close()
+
+
+async def test_argument_selects_the_probe():
+    health = Health()
+    server = ProbeServer("127.0.0.1", 0, health)
+    try:
+        assert not await is_live(server.address[1], "startupz")
+        health.program = "ok"
+        assert await is_live(server.address[1], "startupz")
     finally:
         server.close()
 

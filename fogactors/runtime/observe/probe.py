@@ -1,4 +1,4 @@
-"""The `/livez` and `/readyz` health probes, served on a dedicated port.
+"""The `/livez`, `/startupz` and `/readyz` health probes, served on a dedicated port.
 
 Requests are handled in a separate thread, so that the probes can respond even if the event loop is blocked. The event
 loop runs the health checks twice a second, and the thread serves the latest results.
@@ -30,10 +30,12 @@ class _Handler(Handler):
         match self.path.partition("?")[0]:
             case "/livez":
                 report = self.server.health.report("livez", self.server.silent_s)
+            case "/startupz":
+                report = self.server.health.report("startupz", self.server.silent_s)
             case "/readyz":
                 report = self.server.health.report("readyz", self.server.silent_s)
             case _:
-                self.send_error(HTTPStatus.NOT_FOUND, "unknown path; use /livez or /readyz")
+                self.send_error(HTTPStatus.NOT_FOUND, "unknown path; use /livez, /startupz or /readyz")
                 return
         body = json.dumps({"ok": report.ok, "facts": report.checks}).encode() + b"\n"
         self.send_response(HTTPStatus.OK if report.ok else HTTPStatus.SERVICE_UNAVAILABLE)

@@ -63,6 +63,15 @@ async def test_process_is_live_immediately_and_ready_after_startup():
         assert (await probed.ask("/nonsense"))[0] == 404
 
 
+async def test_startup_probe_waits_for_startup_but_ignores_later_outages():
+    with Probed() as probed:
+        assert await probed.ask("/startupz") == (503, {"ok": False, "facts": {"loop": "ok", "program": "starting"}})
+        probed.health.program = "ok"
+        probed.health.ready("broker", lambda: "not connected")
+        await probed.until("/readyz", 503, broker="not connected")
+        assert (await probed.ask("/startupz"))[0] == 200
+
+
 async def test_role_can_add_and_clear_readiness_checks():
     with Probed() as probed:
         probed.health.program = "ok"
