@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import run_main, with_discovered
+from fogactors.cli.common import run_main, state, with_discovered
 from fogactors.cli.workers import Application, WorkerCommand
 from fogactors.edge.gateway import start_gateway
 from fogactors.embedded.broker.registry import embedded_broker
@@ -31,7 +31,8 @@ from fogactors.features.messaging.session import Session
 from fogactors.features.schedules.store import service_of
 from fogactors.roles.registry import CONSOLE, ROLES, UP
 from fogactors.runtime.boot import print_stderr, with_exit_deadline
-from fogactors.runtime.config.settings import Settings, updated
+from fogactors.runtime.config.cluster import follow_settings
+from fogactors.runtime.config.settings import DEFAULT_FILE, Settings, updated
 from fogactors.runtime.config.tables import UplinkSettings
 from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.instance import INSTANCE_FILE
@@ -75,15 +76,19 @@ def start_role(command: WorkerCommand) -> NoReturn:
         roles = (role,)
     else:
         roles = ("heartbeat", role)
-    run_main(lambda: with_exit_deadline(_serve_role(settings, roles, role)))
+    run_main(lambda: with_exit_deadline(_serve_role(command, settings, roles)))
 
 
-async def _serve_role(settings: Settings, roles: tuple[str, ...], name: str) -> int:
+async def _serve_role(command: WorkerCommand, settings: Settings, roles: tuple[str, ...]) -> int:
+    name = command.name
     events = start_logging(settings, name)
     async with MainProcess.open(settings, name, roles, events, settings.shutdown.timeout_s) as process:
         program = await process.start_roles()
         if "dlq-reaper" in roles:
             await process.start_background(partial(start_gateway, program))
+        if ROLES[name].runs_broker:
+            path = state.config or Path(DEFAULT_FILE)
+            await process.start_background(partial(follow_settings, path, command.settings, program.context.reloaded))
         await process.start_store_check(program)
         if name == "metrics-sink":
             await process.start_background(partial(_watch_problems, program, settings))

@@ -18,6 +18,7 @@ from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.core import Backoff, ChildSpec, Intensity, StopRequested, SupervisorSpec
 from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
 from fogactors.features.deadletters.policy import DlqConfig
+from fogactors.roles.cluster.applied import ReloadedSettings
 from fogactors.roles.cluster.config import ClusterConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.problems import ProblemCounts
@@ -92,6 +93,7 @@ class RoleContext:
         broker_url: The broker's AMQP URL, or an empty string if the broker is embedded.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
         topology: The configured exchanges, queues, bindings and policies.
+        reloaded: The newer definitions and topology that a sentinel applies. The CLI updates them.
     """
 
     node: str
@@ -128,6 +130,7 @@ class RoleContext:
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     broker_url: str = field(default="", repr=False)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None
+    reloaded: ReloadedSettings = field(default_factory=ReloadedSettings)
     topology: Topology = field(default_factory=Topology)
 
     async def on_drain(self, _: ControlActor, __: Control) -> None:

@@ -191,7 +191,7 @@ _CLAIM: Final = "~fog:once:* +get +type +set"
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
-    # run FLUSHALL, CONFIG or ACL.
+    # run FLUSHALL or CONFIG, or define users.
     "~* +del +exists +keys +memory|usage +persist +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
     "~* +hdel +hexists +hget +hgetall +hincrby +hkeys +hlen +hmget +hset +hsetnx +hscan",
     "~* +lindex +llen +lpop +lpush +lrange +ltrim +rpush +sadd +scard +sismember +smembers +srem",
@@ -347,7 +347,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         ),
     ),
     "admin": Grant(everything=True, broker_tags=("administrator",), redis=_ADMINISTER),
-    "redis-admin": Grant(on_broker=False, redis=_ADMINISTER),
+    "redis-admin": Grant(on_broker=False, redis=(*_ADMINISTER, "+acl|load")),
 }
 
 

@@ -19,7 +19,7 @@ RUN set -eu; \
     install -d -o redis -g redis -m 0750 /data
 
 COPY redis/redis.conf /etc/redis/redis.conf
-COPY redis/start redis/repair redis/healthy redis/member.py /usr/local/bin/
+COPY redis/start redis/reload-acl redis/repair redis/healthy redis/member.py /usr/local/bin/
 
 ENV PATH=/opt/fogactors/bin:${PATH} \
     PYTHONDONTWRITEBYTECODE=1 \

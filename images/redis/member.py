@@ -470,8 +470,9 @@ class Member:
 
     def _redis_conf(self) -> list[str]:
         group = self._group
-        users = [self._client_acl(), *group.acl(_REDIS_RULES)]
-        users.append(f"user {_LOCAL} on {_hashed(self._password)} {_LOCAL_RULES}")
+        members = [*group.acl(_REDIS_RULES), f"user {_LOCAL} on {_hashed(self._password)} {_LOCAL_RULES}"]
+        self._write("members.acl", members)  # `reload-acl` adds these users to each new ACL file.
+        users = [self._client_acl(), *members]
         return [
             f'include "{self._conf}"',
             *(f'{name} "{value}"' for name, value in self._options.items()),

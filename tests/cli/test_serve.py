@@ -9,7 +9,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from fogactors.cli import startup
+from fogactors.cli.workers import WorkerCommand
 from fogactors.core import ChildStuck
+from fogactors.roles.cluster.applied import ReloadedSettings
 from fogactors.runtime import boot
 from fogactors.runtime.boot import EXIT_STUCK
 from fogactors.runtime.config.settings import Settings
@@ -31,11 +33,12 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
         events.emit(ChildStuck(path="fogactors/it", at=1.0, waited_s=2.0))
         assert stop.is_set() is ends
         request_stop()  # the first stop request takes precedence
-        yield SimpleNamespace(settings=settings, services=SimpleNamespace(is_embedded=True))
+        yield SimpleNamespace(settings=settings, context=SimpleNamespace(reloaded=ReloadedSettings()))
 
     monkeypatch.setattr(startup.Program, "start", start)
     monkeypatch.setattr(boot, "_call_later", lambda *_: None)  # The deadlines would terminate the test process.
-    code = await startup._serve_role(Settings(), roles, roles[-1])
+    command = WorkerCommand(roles[-1], (), None, {}, None, None)
+    code = await startup._serve_role(command, Settings(), roles)
 
     assert code == (EXIT_STUCK if ends else 0)
     assert "fogactors/it" in caplog.text

@@ -52,6 +52,7 @@ class Members:
             self.data(name).mkdir(parents=True)
             conf = (IMAGES / "redis/redis.conf").read_text().replace("dir /data", f"dir {self.data(name)}")
             (folder / name / "stack.conf").write_text(conf)
+            (folder / name / "password").write_text(PASSWORD)
             self.set_passwords(name, "first", "first")
 
     def data(self, name: str) -> Path:
@@ -77,7 +78,6 @@ class Members:
     def is_healthy(self, name: str, client_options: str) -> bool:
         """Run the image's health check, with the value of `REDIS_CLI_OPTIONS` in a stack file."""
         home = self.folder / name
-        (home / "password").write_text(PASSWORD)
         environment = {
             "PATH": self.path,
             "FOGACTORS_USERS__REDIS__PASSWORD_FILE": str(home / "password"),
@@ -92,7 +92,8 @@ class Members:
         home = self.folder / name
         return {key: value for key, value in os.environ.items() if key.startswith("PYTHON")} | {
             "PATH": self.path,
-            "FOGACTORS_USERS__REDIS__PASSWORD": PASSWORD,
+            "FOGACTORS_USERS__REDIS__PASSWORD_FILE": str(home / "password"),
+            "REDIS_CLI_OPTIONS": f"-h {name}",
             "REDIS_CONF": str(home / "stack.conf"),
             "REDIS_ACL_DIR": str(home),
             "REDIS_MEMBER": name,

@@ -369,3 +369,21 @@ def test_members_keep_running_and_replicating_after_certificate_expires(members)
         unix_socket_path=str(members.folder / primary / "redis.sock"), username="redis", password=PASSWORD
     ) as client:
         assert client.info("replication")["min_slaves_good_slaves"] == 2
+
+
+@pytest.mark.services
+@pytest.mark.parametrize("single", [True, False], ids=["single", "replicated"])
+def test_changed_roles_apply_without_a_restart(members, single):
+    members.start(*members.names[: 1 if single else 3], single=single)
+    name = members.names[0] if single else members.wait_healthy()
+    with members.client(name) as client:
+        members.wait("Redis", client.ping)
+
+        (members.folder / "actors.toml").write_text("[users")
+        members.wait("the rejection", lambda: "keeping the previous users" in members.log(name))
+        (members.folder / "actors.toml").write_text('[users]\nredis = { roles = ["heartbeat"] }\n')
+        members.wait("the reload", lambda: "applied the users" in members.log(name))
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            client.dbsize()
+    if not single:
+        assert members.status()["problems"] == []

@@ -8,11 +8,39 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
+
+from fogactors.wire.topology import Topology
 
 PARAMETER: Final = "fogactors-topology"
 """The global parameter that holds the fingerprints, as a space-separated list in a JSON string."""
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsVersion:
+    """The users and the topology in one version of `actors.toml`.
+
+    Attributes:
+        fingerprint: The value of `file_fingerprint`. It is added to `PARAMETER` once this version has been applied.
+        definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
+    """
+
+    fingerprint: str
+    definitions: Callable[[bool], Mapping[str, Any]]
+    topology: Topology
+
+
+@dataclass(slots=True)
+class ReloadedSettings:
+    """The latest valid version of `actors.toml`, or `None` if the file has not been read since startup."""
+
+    latest: SettingsVersion | None = None
+
+
+def file_fingerprint(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:12]
 
 
 def fingerprints(definitions: Mapping[str, Any]) -> frozenset[str]:

@@ -5,7 +5,8 @@ so that clients can log in. All other steps wait up to `LATE_S` for missing node
 compete with a booting node for CPU time, and RabbitMQ does not place replicas on nodes that are down. Queues are
 declared again whenever the last missing node returns.
 
-Once its configured topology has been applied, the lease holder also restores any part of it that is deleted.
+Once its configured topology has been applied, the lease holder also restores any part of it that is deleted, and
+applies later changes to `actors.toml` without restarting the broker.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any, Final
 
 from fogactors.roles.cluster.applied import (
     PARAMETER,
+    SettingsVersion,
     decode_fingerprints,
     encode_fingerprints,
     fingerprints,
@@ -48,6 +50,7 @@ class ClusterSetup(SentinelActor):
         self._late_at: float | None = None
         self._fingerprints = fingerprints(state.definitions(True))
         self._applied: frozenset[str] = frozenset()
+        self._version: SettingsVersion | None = None
         self._restorer = TopologyRestorer(state, self._load, lambda event: self.ctx.emit(event))
 
     async def _tick(self) -> float:
@@ -59,6 +62,7 @@ class ClusterSetup(SentinelActor):
             self._queues_done = False
             self._late_at = None
             return float("inf")
+        self._adopt_reloaded_settings()
         if self._late_at is None:
             self._applied = await self._read_applied()
             self._late_at = self.ctx.now() + LATE_S
@@ -71,6 +75,16 @@ class ClusterSetup(SentinelActor):
         if self._queues_done:
             return rest_s
         return min(rest_s, max(0.1, self._late_at - self.ctx.now()))
+
+    def _adopt_reloaded_settings(self) -> None:
+        state = self._state
+        version = state.reloaded.latest
+        if version is None or version is self._version:
+            return
+        self._version = version
+        state.definitions = version.definitions
+        state.topology = version.topology
+        self._fingerprints = fingerprints(state.definitions(True)) | {version.fingerprint}
 
     async def _configure(self, *, is_late: bool) -> None:
         state = self._state
@@ -92,6 +106,10 @@ class ClusterSetup(SentinelActor):
             await self._import(queues=True)
             self._queues_done = True
             self._emit_done("topology, without the nodes that are missing")
+        elif self._queues_done and self._applied != self._fingerprints and state.has_majority:
+            await self._remove_users()
+            await self._import(queues=True)
+            self._emit_done("users, permissions and topology of the changed settings")
 
     async def _read_applied(self) -> frozenset[str]:
         state = self._state

@@ -16,6 +16,7 @@ import anyio
 from msgspec import Struct
 
 from fogactors.core import Actor, StopRequested
+from fogactors.roles.cluster.applied import ReloadedSettings
 from fogactors.roles.cluster.config import ClusterConfig, host_of
 from fogactors.roles.cluster.ctl import Ctl, Status
 from fogactors.roles.cluster.data import DataDir
@@ -149,6 +150,7 @@ class SentinelState:
 
     Attributes:
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
+        reloaded: The source from which `ClusterSetup` replaces `definitions` and `topology`.
         broker_addresses: The hosts and ports in the broker URL.
         settled: Whether the node is running in its cluster.
         has_started: Whether the node has settled since its server was last started.
@@ -171,6 +173,7 @@ class SentinelState:
     store: Store
     definitions: Callable[[bool], Mapping[str, Any]]
     topology: Topology
+    reloaded: ReloadedSettings
     broker_addresses: tuple[tuple[str, int], ...]
     now: Callable[[], datetime]
     settled: bool = False

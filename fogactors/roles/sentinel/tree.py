@@ -75,6 +75,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
         store=context.store,
         definitions=definitions,
         topology=context.topology,
+        reloaded=context.reloaded,
         broker_addresses=addresses,
         now=context.now,
         timings=context.timings,

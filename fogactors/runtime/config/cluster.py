@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
+import anyio
+
 from fogactors.bus.hosts import parse_hosts
+from fogactors.errors import ConfigError
+from fogactors.roles.cluster.applied import ReloadedSettings, SettingsVersion, file_fingerprint
 from fogactors.runtime.config.settings import Settings, users_of
 from fogactors.runtime.config.topology import topology_of
 from fogactors.wire.access import User, user_definitions
 from fogactors.wire.definitions import definitions
+
+RELOAD_S: Final = 2.0
+"""The interval in seconds at which a sentinel reads its configuration file."""
+
+_log: Final = logging.getLogger("fogactors.topology")
 
 
 def topology_definitions(settings: Settings) -> dict[str, Any]:
@@ -50,6 +61,38 @@ def boot_definitions(settings: Settings) -> tuple[Mapping[str, Any], list[str]]:
     admins = [User(name, ("admin",), password=password) for name, password in logins.items()]
     users = user_definitions(admins, [tier.name for tier in settings.tiers], _vhost(settings))
     return {**whole, **users}, list(logins)
+
+
+async def follow_settings(path: Path, load: Callable[[], Settings], reloaded: ReloadedSettings) -> None:
+    """Update `reloaded` whenever the configuration file changes. A missing or invalid file is ignored.
+
+    Args:
+        path: The configuration file.
+        load: Loads the settings from that file and the environment. Raises `ConfigError`.
+    """
+    seen = None
+    while True:
+        fingerprint = _read_fingerprint(path)
+        if fingerprint is not None and fingerprint != seen:
+            seen = fingerprint
+            try:
+                reloaded.latest = _version_of(load(), fingerprint)
+            except ConfigError as error:
+                _log.warning("keeping the previous users and topology: %s", error)
+        await anyio.sleep(RELOAD_S)
+
+
+def _read_fingerprint(path: Path) -> str | None:
+    try:
+        return file_fingerprint(path.read_bytes())
+    except OSError:
+        return None
+
+
+def _version_of(settings: Settings, fingerprint: str) -> SettingsVersion:
+    return SettingsVersion(
+        fingerprint, lambda queues: broker_definitions(settings, queues=queues), topology_of(settings)
+    )
 
 
 def _vhost(settings: Settings) -> str:

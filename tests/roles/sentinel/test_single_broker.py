@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import anyio
 import pytest
 
+from tests.roles.sentinel.broker_node import Node
 from tests.roles.sentinel.brokers import FORMED_S, Brokers
 from tests.services.releases import version_here
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
+ROOT = Path(__file__).parents[3]
 
 
 def test_sentinel_reports_broker_alarm_and_recovery_then_stops_cleanly():
@@ -17,6 +21,29 @@ def test_sentinel_reports_broker_alarm_and_recovery_then_stops_cleanly():
         node = brokers.nodes[0]
         node.start(CLUSTER__NODES=node.name, CLUSTER__WATCH_INTERVAL_S="1")
         anyio.run(_alarm, brokers)
+
+
+def test_changed_settings_apply_without_restarting_the_broker():
+    with Brokers.open(version_here()) as brokers:
+        node = brokers.nodes[0]
+        node.start(CLUSTER__NODES=node.name)
+        anyio.run(_change_settings, node)
+        assert len(node.events("BrokerStarted")) == 1
+
+
+async def _change_settings(node: Node) -> None:
+    def has_done(step: str) -> bool:
+        return any(step in event["step"] for event in node.events("SetupDone"))
+
+    await eventually(lambda: has_done("topology"), "the topology", FORMED_S)
+    (node.home / "actors.toml").write_text("[events")
+    await eventually(lambda: "keeping the previous users" in node.log.read_text(), "the warning", FORMED_S)
+
+    text = (ROOT / "actors.toml").read_text().replace('["metrics-sink"]', '["metrics-sink", "event-publisher"]')
+    (node.home / "actors.toml").write_text(f"{text}[events]\nmax_length = 1234\n")
+    await eventually(lambda: has_done("changed settings"), "the import", FORMED_S)
+    assert node.api("/policies/%2Ffog/fog.events.*")["definition"]["max-length"] == 1234
+    assert "events" in node.api("/permissions/%2Ffog/metrics")["write"]
 
 
 async def _alarm(brokers: Brokers) -> None:
