@@ -7,6 +7,7 @@
 .PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
 .PHONY: check lint docs test test-smoke test-system test-python test-lowest test-compatibility test-full simulate
+.PHONY: test-deploy test-kubernetes test-arm64
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -21,8 +22,8 @@ PIP := $(PY) -m pip --disable-pip-version-check --quiet --quiet
 # Install this package. Argument: an extra. uv is five times faster than pip, but it ignores pip's configuration, so
 # fall back to pip if uv fails, for example when only a private index is reachable.
 install = $(PIP) install -c constraints.txt uv \
-	&& $(PY) -m uv pip install --quiet -p $(PY) -c constraints.txt -e '.[swarm,web,$(1)]' \
-	|| $(PIP) install --no-compile -c constraints.txt -e '.[swarm,web,$(1)]'
+	&& $(PY) -m uv pip install --quiet -p $(PY) -c constraints.txt -e '.[web,$(1)]' \
+	|| $(PIP) install --no-compile -c constraints.txt -e '.[web,$(1)]'
 
 # Stamp names include a checksum of this directory's path, because a moved or copied environment must be reinstalled.
 HERE := $(shell pwd | cksum | cut -d ' ' -f 1)
@@ -179,6 +180,15 @@ test-compatibility: $(DEV) ## Test the servers in docs/reference/servers.md, e.g
 	@echo "== brokers"
 	@$(PY) -m tests.services run -- $(PY) -m pytest tests/runtime/test_compatibility.py -k TestBroker
 
+test-deploy: $(DEV) ## Deploy and change the guide's application on three hosts and on one (requires root on Debian)
+	@$(PY) -m pytest tests/swarm/test_application_scenarios.py tests/swarm/test_one_host_scenarios.py $(ARGS)
+
+test-kubernetes: $(DEV) ## Install and upgrade the Helm chart on a local Kubernetes (requires root on Debian, and micromamba)
+	@$(PY) -m pytest tests/platforms/test_kubernetes.py $(ARGS)
+
+test-arm64: $(DEV) ## Run the wheel on emulated arm64 (requires root on Debian, and Linux 6.7)
+	@$(PY) -m pytest tests/platforms/test_arm64.py $(ARGS)
+
 test-full: check docs ## Run everything, including the slow tests, the version matrix and all Swarm scenarios
 	@$(STAGE) "all tests" $(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
 	@$(STAGE) "all tests on RabbitMQ 4.0" $(PY) -m tests.services run --rabbitmq 4.0 --redis -- \
@@ -189,7 +199,8 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 		if $(PY) -V | grep -qF " $$version."; then continue; fi; \
 		$(STAGE) "Python $$version" $(call on-python,$$version) $(ARGS) || exit 1; done
 	@$(STAGE) "oldest dependencies" $(SUBMAKE) test-lowest
-	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
+	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m fogactors deploy $(ARGS)
+	@$(STAGE) "deployments" $(SUBMAKE) test-deploy
 	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover
 
 ##@ Benchmark
@@ -240,54 +251,54 @@ screenshots: $(DEV) ## Regenerate the console screenshots in docs/images/console
 
 ##@ Deploy to Docker Swarm
 
-# These targets manage the Docker Swarm stack (see docs/reference/swarm.md). Pass options in ARGS,
+# These targets run `fogactors deploy` in this directory (see docs/reference/swarm.md). Pass options in ARGS,
 # e.g. make label ARGS="--worker1 host4".
 secrets: $(RUNTIME) ## Generate any passwords that are missing from .env
-	@$(PY) -m swarm secrets $(ARGS)
+	@$(PY) -m fogactors deploy secrets $(ARGS)
 
 certs: $(RUNTIME) ## Create a private CA and a server certificate for TLS
-	@$(PY) -m swarm certs $(ARGS)
+	@$(PY) -m fogactors deploy certs $(ARGS)
 
 label: $(RUNTIME) ## Label the Swarm nodes to pin each broker to the host that has its volume
-	@$(PY) -m swarm label $(ARGS)
+	@$(PY) -m fogactors deploy label $(ARGS)
 
-images: $(DEV) ## Build the three container images (see images/build for the options)
-	@sh images/build
+images: $(RUNTIME) ## Build the three container images
+	@$(PY) -m fogactors deploy build $(ARGS)
 
 doctor: $(RUNTIME) ## Check the Swarm before deploying: labels, engines, CPU, memory, disk and ports
-	@$(PY) -m swarm doctor $(ARGS)
+	@$(PY) -m fogactors deploy doctor $(ARGS)
 
-up: $(RUNTIME) ## Deploy the stack in swarm/ and wait until it is ready
-	@$(PY) -m swarm deploy $(ARGS)
+up: $(RUNTIME) ## Deploy the stack, or apply changes to all services at once
+	@$(PY) -m fogactors deploy up --all-at-once $(ARGS)
 
 update: $(RUNTIME) ## Apply changes to the stack with a rolling update, one broker at a time
-	@$(PY) -m swarm update $(ARGS)
+	@$(PY) -m fogactors deploy up $(ARGS)
 
 scale: $(RUNTIME) ## Set the number of executors for a tier, e.g. make scale ARGS="fog-node-1=3"
-	@$(PY) -m swarm scale $(ARGS)
+	@$(PY) -m fogactors deploy scale $(ARGS)
 
 down: $(RUNTIME) ## Stop the stack and keep its volumes
-	@$(PY) -m swarm down $(ARGS)
+	@$(PY) -m fogactors deploy down $(ARGS)
 
 ##@ Operate the Swarm stack
 
 status: $(RUNTIME) ## Show the stack's problems, services and hosts
-	@$(PY) -m swarm status $(ARGS)
+	@$(PY) -m fogactors deploy status $(ARGS)
 
 rabbitmq: $(RUNTIME) ## Show the health of the RabbitMQ cluster
-	@$(PY) -m swarm rabbitmq $(ARGS)
+	@$(PY) -m fogactors deploy rabbitmq $(ARGS)
 
 redis: $(RUNTIME) ## Check that Redis is responding, and show the members of a replicated Redis
-	@$(PY) -m swarm redis $(ARGS)
+	@$(PY) -m fogactors deploy redis $(ARGS)
 
 logs: $(RUNTIME) ## Show the logs of the stack's containers, e.g. make logs ARGS="redis --follow"
-	@$(PY) -m swarm logs $(ARGS)
+	@$(PY) -m fogactors deploy logs $(ARGS)
 
 backup: $(RUNTIME) ## Back up the Redis data and the broker definitions to backups/
-	@$(PY) -m swarm backup $(ARGS)
+	@$(PY) -m fogactors deploy backup $(ARGS)
 
 restore: $(RUNTIME) ## Restore a backup, e.g. make restore ARGS="backups/20260101T000000Z --yes"
-	@$(PY) -m swarm restore $(ARGS)
+	@$(PY) -m fogactors deploy restore $(ARGS)
 
 # The virtual environment
 
@@ -306,7 +317,7 @@ $(PY):
 
 $(RUNTIME): $(PY) pyproject.toml constraints.txt
 	@echo "Installing fogactors and its dependencies into .venv"
-	@$(PIP) install -c constraints.txt -e '.[swarm,web]'
+	@$(PIP) install -c constraints.txt -e '.[web]'
 	@touch $@
 
 $(TEST): $(PY) pyproject.toml constraints.txt

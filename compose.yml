@@ -2,6 +2,9 @@
 # Requires Docker Compose 2.23.1 or later. docs/reference/servers.md explains the settings and the variables.
 # Set FOG_PASSWORD before you publish these ports on any address other than 127.0.0.1.
 
+# Docker keeps logs forever by default, and RabbitMQ blocks all publishers when the disk is nearly full.
+x-logging: &logging {driver: json-file, options: {max-size: 20m, max-file: "3"}}
+
 services:
   rabbitmq:
     image: rabbitmq:4.3-management
@@ -20,6 +23,7 @@ services:
       start_period: 2m
     stop_grace_period: 1m
     restart: unless-stopped
+    logging: *logging
 
   redis:
     image: redis:8
@@ -36,6 +40,7 @@ services:
       interval: 5s
       start_period: 2m
     restart: unless-stopped
+    logging: *logging
 
 configs:
   # With RabbitMQ's defaults, delayed tasks and retries stall for up to three minutes after their queue was full.

@@ -1,5 +1,5 @@
 # Overrides for FOG_NETWORK_ENCRYPTED=on. Overlay network encryption (IPsec) protects the traffic between brokers. The
-# host kernels must support ESP. A network cannot be changed while it is in use, so run `make down` first.
+# host kernels must support ESP. A network cannot be changed while it is in use, so run `fogactors deploy down` first.
 version: "3.9"
 # Docker replaces the networks in stack.yml with these instead of merging them, so the definitions are repeated in full.
 networks:

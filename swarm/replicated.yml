@@ -1,9 +1,8 @@
 # The members of the replicated Redis, for FOG_REDIS_REPLICATED=on. Each runs a Redis and a Redis Sentinel, supervised by
 # images/redis/member.py.
 #
-# Docker cannot remove or extend a service in an override file, so `make up` applies this file itself. Each member
-# replaces the service `redis` and inherits its definition: mappings are merged, secrets are added, and other values are
-# replaced.
+# Docker cannot remove or extend a service in an override file, so `fogactors deploy up` applies this file itself. Each
+# member replaces the service `redis` and inherits its definition, except for the placement and the data volume.
 version: "3.9"
 
 x-member: &member
@@ -31,24 +30,21 @@ services:
     <<: *member
     hostname: redis1
     environment: {<<: *environment, REDIS_MEMBER: redis1}
-    volumes:
-      - {type: volume, source: redis-data, target: /data} # This member takes over the data of the single Redis.
-      - &run {type: tmpfs, target: /run/redis, tmpfs: {size: 1048576}}
-      - &tmp {type: tmpfs, target: /tmp, tmpfs: {size: 67108864}}
+    volumes: [{type: volume, source: redis-data, target: /data}] # This member takes over the data of the single Redis.
     deploy: {resources: *resources, placement: {constraints: [node.labels.manager-master == true]}}
 
   redis2:
     <<: *member
     hostname: redis2
     environment: {<<: *environment, REDIS_MEMBER: redis2}
-    volumes: [{type: volume, source: redis2-data, target: /data}, *run, *tmp]
+    volumes: [{type: volume, source: redis2-data, target: /data}]
     deploy: {resources: *resources, placement: {constraints: [node.labels.manager-rep1 == true]}}
 
   redis3:
     <<: *member
     hostname: redis3
     environment: {<<: *environment, REDIS_MEMBER: redis3}
-    volumes: [{type: volume, source: redis3-data, target: /data}, *run, *tmp]
+    volumes: [{type: volume, source: redis3-data, target: /data}]
     deploy: {resources: *resources, placement: {constraints: [node.labels.manager-rep2 == true]}}
 
 volumes:

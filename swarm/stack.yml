@@ -1,10 +1,15 @@
 # The fogactors stack: a self-healing cluster of three brokers, Redis, three executor tiers, the dead-letter reaper, the
-# metrics sink and the console. Deploy it with `make up`. See docs/reference/swarm.md for the host requirements and the variables.
+# metrics sink and the console. Deploy it with `fogactors deploy up`, and put your changes in stack.override.yml. See
+# docs/reference/swarm.md for the host requirements and the variables.
 #
-# `make up` adds the override files tls.yml if FOG_TLS=on, encrypted.yml if FOG_NETWORK_ENCRYPTED=on, and sites.yml if
-# FOG_SITES=on. If FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets
-# FOG_STORE_URL. If FOG_PAYLOADS_URL is set, it adds payloads.yml.
+# The command adds the override files tls.yml if FOG_TLS=on, encrypted.yml if FOG_NETWORK_ENCRYPTED=on, sites.yml if
+# FOG_SITES=on, payloads.yml if FOG_PAYLOADS_URL is set, and five-hosts.yml if there are dedicated worker hosts. If
+# FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets FOG_STORE_URL. On one
+# host, it removes rabbitmq2 and rabbitmq3, and sets FOG_BROKERS.
 version: "3.9"
+
+# Docker keeps logs forever by default, and RabbitMQ blocks all publishers when the disk is nearly full.
+x-logging: &logging {driver: json-file, options: {max-size: 20m, max-file: "3"}}
 
 x-roles: &roles
   image: ${FOG_REGISTRY:-}fogactors:${FOG_VERSION:-latest}
@@ -15,9 +20,17 @@ x-roles: &roles
   configs: [{source: actors_toml, target: /srv/fogactors/actors.toml}]
   volumes: [{type: tmpfs, target: /tmp, tmpfs: {size: 67108864}}]
   stop_grace_period: 60s
+  logging: *logging
+
+# The image's health check waits until startup is complete, so that Docker rolls back executors that cannot start. The
+# other roles run no application code, and may have to wait for the brokers for as long as an outage lasts.
+x-live: &live {test: [CMD-SHELL, "is-live 2>/dev/null || fogactors probe livez"]}
+
+# Changing a config restarts its containers, so the brokers and Redis read actors.toml from this volume instead.
+x-settings: &settings {type: volume, source: settings, target: /srv/fogactors, read_only: true, volume: {nocopy: true}}
 
 x-where: &where
-  FOGACTORS_BUS__URL: amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog
+  FOGACTORS_BUS__URL: amqp://${FOG_BROKERS:-rabbitmq1,rabbitmq2,rabbitmq3}/%2Ffog
   FOGACTORS_STORE__URL: ${FOG_STORE_URL:-redis://redis:6379/0}
 
 x-logins: &logins
@@ -46,8 +59,8 @@ x-broker: &broker
   cap_drop: [ALL]
   # This covers the sentinel's entire shutdown: waiting for its turn, draining the node and stopping RabbitMQ.
   stop_grace_period: 600s
+  logging: *logging
   configs:
-    - {source: actors_toml, target: /srv/fogactors/actors.toml}
     - {source: rabbitmq_conf, target: /etc/rabbitmq/rabbitmq.conf}
     - {source: advanced_config, target: /etc/rabbitmq/advanced.config}
     - {source: enabled_plugins, target: /etc/rabbitmq/enabled_plugins}
@@ -67,7 +80,9 @@ x-broker: &broker
   environment:
     <<: [*where, *logins]
     FOGACTORS_NODE__USER: sentinel
-    FOGACTORS_CLUSTER__NODES: rabbitmq1,rabbitmq2,rabbitmq3
+    FOGACTORS_CLUSTER__NODES: ${FOG_BROKERS:-rabbitmq1,rabbitmq2,rabbitmq3}
+    # A sentinel reads [cluster] only at startup, so this digest of that table restarts it.
+    FOG_CLUSTER_SETTINGS: ${FOG_CLUSTER_SETTINGS:-}
     FOGACTORS_CLUSTER__NETWORK: &brokers-subnet "${FOG_BROKERS_SUBNET:-10.213.64.0/24}"
     # The sentinel writes this file. It is set here because rabbitmqctl also needs it when run with `docker exec`.
     ERL_INETRC: /var/lib/rabbitmq/mnesia/.inetrc
@@ -89,6 +104,7 @@ services:
     networks: [fog-brokers, fog-network]
     volumes:
       - {type: volume, source: rabbitmq1-data, target: /var/lib/rabbitmq}
+      - *settings
       - &tmp {type: tmpfs, target: /tmp, tmpfs: {size: 67108864}}
     ports: [{target: "${FOG_MANAGEMENT_PORT:-15672}", published: 15672, mode: host}]
     deploy:
@@ -103,6 +119,7 @@ services:
     networks: [fog-brokers, fog-network]
     volumes:
       - {type: volume, source: rabbitmq2-data, target: /var/lib/rabbitmq}
+      - *settings
       - *tmp
     ports: [{target: "${FOG_MANAGEMENT_PORT:-15672}", published: 15673, mode: host}]
     deploy:
@@ -117,6 +134,7 @@ services:
     networks: [fog-brokers, fog-network]
     volumes:
       - {type: volume, source: rabbitmq3-data, target: /var/lib/rabbitmq}
+      - *settings
       - *tmp
     ports: [{target: "${FOG_MANAGEMENT_PORT:-15672}", published: 15674, mode: host}]
     deploy:
@@ -133,9 +151,8 @@ services:
     cap_drop: [ALL]
     networks: [fog-network]
     stop_grace_period: 30s
-    configs:
-      - {source: actors_toml, target: /srv/fogactors/actors.toml}
-      - {source: redis_conf, target: /etc/redis/redis.conf}
+    logging: *logging
+    configs: [{source: redis_conf, target: /etc/redis/redis.conf}]
     # The ACL file needs only hashes of the other users' passwords, so a compromised container reveals no broker
     # password.
     secrets:
@@ -165,6 +182,7 @@ services:
       FOGACTORS_USERS__SUBMITTER2__PASSWORD_SHA256_FILE: /run/secrets/submitter2_password_sha256
     volumes:
       - {type: volume, source: redis-data, target: /data}
+      - *settings
       # Keep the ACL file in memory, so that it is never written to disk.
       - {type: tmpfs, target: /run/redis, tmpfs: {size: 1048576}}
       - *tmp
@@ -174,9 +192,26 @@ services:
       placement: {constraints: [node.labels.manager-master == true]}
       resources: {limits: {memory: 768M, pids: 256}}
 
+  settings: # Copies actors.toml to each manager. The sentinels and Redis apply the new users and queues within seconds.
+    <<: *roles
+    entrypoint:
+      - sh
+      - -c
+      - chmod 755 /data && install -m 644 actors.toml /data/new && sync /data/new && mv /data/new /data/actors.toml && exec sleep infinity
+    healthcheck: {disable: true}
+    volumes: [{type: volume, source: settings, target: /data}]
+    deploy:
+      <<: *restart
+      mode: global
+      update_config: {parallelism: 0, monitor: 2s, failure_action: rollback}
+      endpoint_mode: dnsrr
+      placement: {constraints: [node.role == manager]}
+      resources: {limits: {memory: 16M, pids: 16}}
+
+  # An executor reserves half of its memory limit, so that its replacement also fits on the host during an update.
   fog-node-1:
     <<: *roles
-    image: &tasks ${FOG_REGISTRY:-}${FOG_TASKS_IMAGE:-fogactors}:${FOG_TASKS_VERSION:-latest}
+    image: &tasks ${FOG_IMAGE:-fogactors}
     hostname: fog-node-1-{{.Task.Slot}}
     command: [run, tier-executor, --tier, light]
     volumes: &executor-volumes
@@ -193,8 +228,9 @@ services:
     deploy:
       <<: [*restart, *overlap]
       endpoint_mode: dnsrr
-      placement: {constraints: [node.labels.fog == 1]}
-      resources: {limits: {cpus: "0.5", memory: 704M, pids: 2048}}
+      resources:
+        limits: {cpus: "0.5", memory: 704M, pids: 2048}
+        reservations: {cpus: "0.1", memory: 352M}
 
   fog-node-2:
     <<: *roles
@@ -213,8 +249,9 @@ services:
     deploy:
       <<: [*restart, *overlap]
       endpoint_mode: dnsrr
-      placement: {constraints: [node.labels.fog == 3]}
-      resources: {limits: {cpus: "0.75", memory: 960M, pids: 2048}}
+      resources:
+        limits: {cpus: "0.75", memory: 960M, pids: 2048}
+        reservations: {cpus: "0.2", memory: 480M}
 
   fog-node-3:
     <<: *roles
@@ -233,13 +270,15 @@ services:
     deploy:
       <<: [*restart, *overlap]
       endpoint_mode: dnsrr
-      placement: {constraints: [node.labels.fog == 3]}
-      resources: {limits: {cpus: "1.0", memory: 1216M, pids: 2048}}
+      resources:
+        limits: {cpus: "1.0", memory: 1216M, pids: 2048}
+        reservations: {cpus: "0.25", memory: 608M}
 
   dlq-reaper:
     <<: *roles
     hostname: dlq-reaper
     command: [run, dlq-reaper]
+    healthcheck: *live
     secrets: [{source: reaper_password, uid: "10001", gid: "10001", mode: 0400}]
     environment:
       <<: *where
@@ -255,6 +294,7 @@ services:
     <<: *roles
     hostname: metrics-sink
     command: [run, metrics-sink]
+    healthcheck: *live
     secrets: [{source: metrics_password, uid: "10001", gid: "10001", mode: 0400}]
     ports: [{target: 9464, published: 9464, mode: host}]
     environment:
@@ -273,6 +313,7 @@ services:
     <<: *roles
     hostname: console
     command: [run, console]
+    healthcheck: *live
     secrets:
       - {source: operator_password, uid: "10001", gid: "10001", mode: 0400}
       - {source: console_token, uid: "10001", gid: "10001", mode: 0400}
@@ -310,15 +351,17 @@ volumes:
   rabbitmq2-data:
   rabbitmq3-data:
   redis-data:
+  settings:
 
-# Configs and secrets are immutable, so new content gets a new name. Docker then updates only the services that use it.
+# Configs and secrets are immutable, so `fogactors deploy up` gives new content a new name. Only the services that use it
+# are then updated.
 configs:
-  actors_toml: {file: ../actors.toml, name: "fog_actors_toml_${FOG_CONFIG_ACTORS_TOML:-0}"}
-  rabbitmq_conf: {file: ../images/rabbitmq/rabbitmq.conf, name: "fog_rabbitmq_conf_${FOG_CONFIG_RABBITMQ_CONF:-0}"}
-  advanced_config: {file: ../images/rabbitmq/advanced.config, name: "fog_advanced_config_${FOG_CONFIG_ADVANCED_CONFIG:-0}"}
-  enabled_plugins: {file: ../images/rabbitmq/enabled_plugins, name: "fog_enabled_plugins_${FOG_CONFIG_ENABLED_PLUGINS:-0}"}
-  listeners_conf: {file: ../images/rabbitmq/listeners.conf, name: "fog_listeners_conf_${FOG_CONFIG_LISTENERS_CONF:-0}"}
-  redis_conf: {file: ../images/redis/redis.conf, name: "fog_redis_conf_${FOG_CONFIG_REDIS_CONF:-0}"}
+  actors_toml: {file: ../actors.toml}
+  rabbitmq_conf: {file: ../images/rabbitmq/rabbitmq.conf}
+  advanced_config: {file: ../images/rabbitmq/advanced.config}
+  enabled_plugins: {file: ../images/rabbitmq/enabled_plugins}
+  listeners_conf: {file: ../images/rabbitmq/listeners.conf}
+  redis_conf: {file: ../images/redis/redis.conf}
 
 secrets:
   erlang_cookie: {external: true, name: "${FOG_SECRET_ERLANG_COOKIE:-fog_erlang_cookie}"}

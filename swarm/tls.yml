@@ -1,6 +1,6 @@
 # Overrides for FOG_TLS=on. Client connections, the management UI, the console and Redis require TLS, with certificates
-# from the private CA that `make certs` creates. FOG_MANAGEMENT_PORT becomes 15671. To encrypt the traffic between
-# brokers, see encrypted.yml.
+# from the private CA that `fogactors deploy certs` creates. FOG_MANAGEMENT_PORT becomes 15671. To encrypt the traffic
+# between brokers, see encrypted.yml.
 version: "3.9"
 
 x-environment: &environment
@@ -39,7 +39,7 @@ services:
       - "no"
     environment:
       <<: *environment
-      # The health check and `make backup` connect within the container, so they do not verify the certificate.
+      # The health check and `fogactors deploy backup` connect within the container, so they do not verify the certificate.
       # Otherwise, Swarm would kill Redis when the certificate expires, and close the connections that still work.
       REDIS_CLI_OPTIONS: --tls --insecure
     secrets: *broker-secrets
@@ -59,7 +59,7 @@ services:
       - {source: tls_key, uid: "10001", gid: "10001", mode: 0400}
 
 configs:
-  listeners_conf: {file: ../images/rabbitmq/listeners-tls.conf, name: "fog_listeners_conf_tls_${FOG_CONFIG_LISTENERS_CONF:-0}"}
+  listeners_conf: {file: ../images/rabbitmq/listeners-tls.conf}
 
 secrets:
   tls_ca: {external: true, name: "${FOG_SECRET_TLS_CA:-fog_tls_ca}"}

@@ -73,7 +73,7 @@ def main(version: str, *arguments: str) -> int:
         sys.stderr.write(f"{type(outcome).__name__}: {outcome.msg}\n")
         return 0 if isinstance(outcome, pytest.skip.Exception) else 1
     folder = ROOT / ".venv" / f"python-{version}"
-    commands = environment(folder, ["-e", f"{ROOT}[dev,swarm,test,web]"], python)
+    commands = environment(folder, ["-e", f"{ROOT}[dev,test,web]"], python)
     if version == "lowest":  # This is a separate step, because the development tools may declare newer bounds.
         commands.append([str(folder / "bin/python"), "-m", "pip", "-qq", "install", *lowest_requirements()])
     for command in commands:

@@ -5,11 +5,13 @@ The language of a fenced block determines how it is checked:
 - `python` blocks run as scripts. A block that starts with `# shop.py` is saved under that name, so later blocks on the
   page can import it. `# shop.py, continued` appends to that file, and `# test_shop.py` runs with pytest.
 - In `console` blocks, each `$ fogactors` command must print the lines that follow it. `...` matches any text.
-- `toml` blocks must be valid actors.toml files, and `yaml` blocks must be valid YAML.
+- `toml` blocks must be valid actors.toml files, and `yaml` blocks must be valid YAML. An indented block continues the
+  services of a Compose file.
 - The `make` targets in `sh` blocks must exist.
 - `python-pika` blocks run against a real broker in tests/wire/test_foreign.py.
 - `python-django` blocks are files of the Django project in tests/contrib/django/test_django.py.
 - The `python-mqtt` block runs against Mosquitto in tests/service/test_mqtt.py.
+- The `python-swarm` block is the application that tests/swarm/user_project.py deploys.
 - `text` blocks are not checked. MyST directives, such as `{toctree}`, are checked by `make docs`.
 """
 
@@ -30,6 +32,7 @@ import yaml
 from fogactors.runtime.config.settings import load
 from tests.contrib.django import test_django
 from tests.service import test_mqtt
+from tests.swarm import user_project
 from tests.wire import test_foreign
 
 ROOT = Path(__file__).parent.parent
@@ -94,7 +97,7 @@ def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
             path.write_text(text)
             load(path, {}, default_ok=False)
         case "yaml":
-            assert yaml.safe_load(text)
+            assert yaml.safe_load(f"services:\n{text}" if text.startswith(" ") else text)
         case "sh":
             for line in text.splitlines():
                 words = shlex.split(line, comments=True)
@@ -110,6 +113,8 @@ def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
             )
         case "python-mqtt":  # needs Mosquitto
             assert text == test_mqtt.RECIPE, "tests/service/test_mqtt.py does not run it"
+        case "python-swarm":  # needs a swarm and PostgreSQL
+            assert text == user_project.block("# shop.py"), "tests/swarm/user_project.py does not deploy it"
         case _:
             assert kind in {"text", "{toctree}"}, f"no check exists for {kind!r} blocks"
 

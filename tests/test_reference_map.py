@@ -10,12 +10,12 @@ import pytest
 import yaml
 
 from fogactors.contrib.compat import blocking
+from fogactors.deploy.env import LOGINS, PASSWORDS
+from fogactors.deploy.labels import PLACEMENTS
 from fogactors.errors import UsageError
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.store.heartbeats import broker_key
 from fogactors.wire.topology import fog_topology
-from swarm.env import LOGINS, PASSWORDS
-from swarm.labels import PLACEMENTS
 
 ROOT = Path(__file__).parent.parent
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from pytest_timeout import Settings
 
-SYSTEM_FOLDERS = ("tests/clients/", "tests/swarm/")
+SYSTEM_FOLDERS = ("tests/clients/", "tests/swarm/", "tests/platforms/")
 # These paths are slow and would otherwise start last, which would leave the other workers idle.
 START_FIRST = ("tests/test_smoke.py", "tests/simulation/", "tests/test_docs.py", "tests/ops/console/", "tests/tasks/")
 # The first matching marker replaces the default in pyproject.toml. These tests may install tools or build images.

@@ -70,6 +70,7 @@ def setup(app: Sphinx) -> None:
     app.add_role("name", NameRole())
     app.add_lexer("python-django", PythonLexer)
     app.add_lexer("python-mqtt", PythonLexer)
+    app.add_lexer("python-swarm", PythonLexer)
     app.add_lexer("python-pika", PythonLexer)
     app.connect("missing-reference", resolve_public_name)
     app.connect("autodoc-process-signature", clean_signature)

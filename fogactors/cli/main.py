@@ -18,7 +18,13 @@ from fogactors.runtime import boot
 from fogactors.runtime.process import exit_with_parent
 
 _PANELS: Final = {
-    "Run processes": {"demo": "demo.command", "up": "serve", "run": "serve", "worker": "serve"},
+    "Run processes": {
+        "demo": "demo.command",
+        "up": "serve",
+        "run": "serve",
+        "worker": "serve",
+        "deploy": "deploy.command",
+    },
     "Manage tasks and actors": {
         "submit": "submit",
         "task": "task",

@@ -310,7 +310,7 @@ def _describe(
         environment={name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")},
         has_tasks=has_bare or any(service.internals.registry.names() for service in services),
         exclusive=_exclusive_parts(targets, services),
-        stop_s=_stop_s(settings, services),
+        stop_s=shutdown_timeout_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
         version=version,
     )
@@ -362,7 +362,7 @@ def _version_of(module: str) -> str:
     return next(map(metadata.version, metadata.packages_distributions().get(package, ())), "")
 
 
-def _stop_s(settings: Settings, services: Sequence[Service]) -> float:
+def shutdown_timeout_s(settings: Settings, services: Sequence[Service]) -> float:
     """Return the shutdown timeout in seconds, including time to stop background jobs and drain handlers and actors."""
     jobs_s = max(
         (job.shutdown_s for service in services for job in service.internals.background_jobs.values()), default=0.0

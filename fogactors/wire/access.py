@@ -390,7 +390,7 @@ class User:
         if not self.password:
             return self.password_sha256
         # Redis uses no salt and one round, so an attacker with the hash can try billions of passwords per second. That
-        # is acceptable only for the random 192-bit passwords that `make secrets` creates.
+        # is acceptable only for the random 192-bit passwords that `fogactors deploy secrets` creates.
         return hashlib.sha256(self.password.encode()).hexdigest()
 
 

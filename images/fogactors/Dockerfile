@@ -1,16 +1,19 @@
 # The image for everything except RabbitMQ and Redis. To build your own image on it, see docs/howto/containers.md.
-# images/build assembles the build context.
+# fogactors/deploy/images.py assembles the build context.
 ARG BASE=python:3.13-slim
 FROM ${BASE}
 
-COPY constraints.txt fogactors-*.whl /tmp/fogactors/
+COPY constraints.txt requirements-extras.txt /tmp/fogactors/
 RUN set -eu \
  && python3 -m venv /opt/fogactors \
- && /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir \
-        -c /tmp/fogactors/constraints.txt "$(echo /tmp/fogactors/fogactors-*.whl)[cloud,web]" \
- && rm -rf /tmp/fogactors \
+ && /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet \
+        -c /tmp/fogactors/constraints.txt -r /tmp/fogactors/requirements-extras.txt \
  && mkdir -p /srv/fogactors \
  && install -d -o 10001 -g 10001 -m 0700 /data
+
+COPY fogactors-*.whl /tmp/fogactors/
+RUN /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet --no-deps /tmp/fogactors/*.whl \
+ && rm -rf /tmp/fogactors
 
 COPY fogactors/is-live /usr/local/bin/
 
@@ -35,7 +38,8 @@ LABEL org.opencontainers.image.title="fogactors" \
 WORKDIR /srv/fogactors
 USER 10001:10001
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=6 \
-    CMD is-live 2>/dev/null || fogactors probe livez
+# A worker is healthy only once it has imported the application and opened its resources.
+HEALTHCHECK --interval=5s --timeout=5s --start-period=2m --retries=6 \
+    CMD is-live startupz 2>/dev/null || fogactors probe startupz
 ENTRYPOINT ["fogactors"]
 CMD ["--help"]

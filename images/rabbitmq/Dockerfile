@@ -1,24 +1,28 @@
 # A RabbitMQ node with the sentinel that starts it, joins it to the cluster, repairs it and stops it. The sentinel needs
-# Python, which the official image lacks. images/build assembles the build context.
+# Python, which the official image lacks. fogactors/deploy/images.py assembles the build context.
 ARG BASE=rabbitmq:4.3.6-management
 FROM ${BASE}
 
 USER root
-COPY constraints.txt fogactors-*.whl /tmp/fogactors/
+COPY constraints.txt requirements.txt /tmp/fogactors/
 RUN set -eu; \
     apt-get update; \
     apt-get install --yes --no-install-recommends python3 python3-venv; \
     rm -rf /var/lib/apt/lists/*; \
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "the base brings a Python older than 3.11")'; \
     python3 -m venv /opt/fogactors; \
-    /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir \
-        -c /tmp/fogactors/constraints.txt /tmp/fogactors/fogactors-*.whl; \
-    /opt/fogactors/bin/pip uninstall --disable-pip-version-check --yes --quiet pip; \
-    rm -rf /tmp/fogactors; \
+    /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet \
+        -c /tmp/fogactors/constraints.txt -r /tmp/fogactors/requirements.txt; \
     mkdir -p /etc/rabbitmq/conf.d /srv/fogactors; \
     # Remove the official image's logging and default user settings. The stack provides its own configuration.
     rm -f /etc/rabbitmq/conf.d/*.conf; \
     install -d -o rabbitmq -g rabbitmq -m 0750 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
+
+COPY fogactors-*.whl /tmp/fogactors/
+RUN set -eu; \
+    /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet --no-deps /tmp/fogactors/*.whl; \
+    /opt/fogactors/bin/pip uninstall --disable-pip-version-check --yes --quiet pip; \
+    rm -rf /tmp/fogactors
 
 COPY rabbitmq/enabled_plugins rabbitmq/rabbitmq.conf rabbitmq/advanced.config /etc/rabbitmq/
 COPY rabbitmq/listeners.conf /etc/rabbitmq/conf.d/

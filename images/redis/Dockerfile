@@ -1,22 +1,26 @@
 # Redis with a user for each role. The ACL file is generated from the secrets at startup, so the image has no passwords.
-# images/build assembles the build context.
+# fogactors/deploy/images.py assembles the build context.
 ARG BASE=redis:8
 FROM ${BASE}
 
 USER root
-COPY constraints.txt fogactors-*.whl /tmp/fogactors/
+COPY constraints.txt requirements.txt /tmp/fogactors/
 RUN set -eu; \
     apt-get update; \
     apt-get install --yes --no-install-recommends python3 python3-venv; \
     rm -rf /var/lib/apt/lists/*; \
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "the base brings a Python older than 3.11")'; \
     python3 -m venv /opt/fogactors; \
-    /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir \
-        -c /tmp/fogactors/constraints.txt /tmp/fogactors/fogactors-*.whl; \
-    /opt/fogactors/bin/pip uninstall --disable-pip-version-check --yes --quiet pip; \
-    rm -rf /tmp/fogactors; \
+    /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet \
+        -c /tmp/fogactors/constraints.txt -r /tmp/fogactors/requirements.txt; \
     install -d -m 0755 /etc/redis /srv/fogactors; \
     install -d -o redis -g redis -m 0750 /data
+
+COPY fogactors-*.whl /tmp/fogactors/
+RUN set -eu; \
+    /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet --no-deps /tmp/fogactors/*.whl; \
+    /opt/fogactors/bin/pip uninstall --disable-pip-version-check --yes --quiet pip; \
+    rm -rf /tmp/fogactors
 
 COPY redis/redis.conf /etc/redis/redis.conf
 COPY redis/start redis/reload-acl redis/repair redis/healthy redis/member.py /usr/local/bin/

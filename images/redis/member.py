@@ -53,7 +53,7 @@ SENTINEL_PORT: Final = 26379
 POSITION_DB: Final = 15
 POSITION_KEY: Final = "fog:replication:position"
 RESTORED: Final = "restored"
-"""The value of `POSITION_KEY` in data that `make restore` has installed."""
+"""The value of `POSITION_KEY` in data that `fogactors deploy restore` has installed."""
 
 _POLL_S: Final = 0.25
 _TICK_S: Final = 1.0
@@ -160,7 +160,7 @@ def decide(me: str, states: Mapping[str, State | None], *, unchanged_s: float, g
     newest = max(state.position for state in seen.values())
     primaries = {name: state for name, state in seen.items() if state.role == "primary"}
     if primaries and seen[me].position.restored:
-        return Wait("the other members started first and would overwrite the restored data; run `make restore` again")
+        return Wait("the other members started first and would overwrite the restored data; repeat the restore")
     if primaries:
         name = max(primaries, key=lambda name: (primaries[name].linked, primaries[name].position))
         # A primary without replicas may have been replaced. Joining it would make it writable again.
@@ -193,7 +193,7 @@ class Group:
 
     Args:
         passwords: The secret that this member uses to log in to the others, and a second secret that it accepts. They
-            differ while `make update` replaces the secret.
+            differ while `fogactors deploy up` replaces the secret.
         folder: A directory in memory for the Unix socket and the files that contain passwords.
         down_after_s: How long the primary must be unreachable before it is replaced. Other timeouts derive from it.
     """

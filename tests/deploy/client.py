@@ -10,13 +10,13 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import Any, Self
 
-PREFIXES = ("FOG_", "MQ_", "REDIS_", "RABBITMQ_")
+PREFIXES = ("FOG_", "MQ_", "REDIS_", "RABBITMQ_", "BASE_", "DATABASE_")
 """The prefixes of the environment variables that the client records."""
 
 
@@ -30,7 +30,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Response:
-    out: str = ""
+    out: Any = ""
     err: str = ""
     code: int = 0
 
@@ -44,9 +44,10 @@ class ScriptedClient:
     def on(self, start: str, *outputs: Any, err: str = "", code: int = 0, has: str = "") -> None:
         """Add a rule for calls that begin with the arguments in `start` and include the argument `has`.
 
-        Outputs that are not strings are encoded as JSON. The rule replaces any earlier rule for the same arguments.
+        An output can be a function of the call. Outputs that are not strings are encoded as JSON. The rule replaces any
+        earlier rule for the same arguments.
         """
-        responses = [Response(out if isinstance(out, str) else json.dumps(out), err, code) for out in outputs or ("",)]
+        responses = [Response(out, err, code) for out in outputs or ("",)]
         words = start.split()
         self._rules = [rule for rule in self._rules if rule[:2] != (words, has)]
         self._rules.append((words, has, responses))
@@ -56,13 +57,15 @@ class ScriptedClient:
     def respond(self, words: list[str], stdin: bytes, environment: Mapping[str, str]) -> Response:
         """Record a call and return its response."""
         variables = {name: value for name, value in environment.items() if name.startswith(PREFIXES)}
-        paths = [path for option, path in pairwise(words) if option == "-c" and words[0] == "stack"]
+        paths = [path for option, path in pairwise(words) if option == "-c" and "stack" in words]
         files = {path: Path(path).read_text() for path in paths}
         self._calls.append(Call(words, stdin.decode(errors="replace"), variables, files))
         for number, (start, has, responses) in enumerate(self._rules):
             if words[: len(start)] == start and (not has or has in words):
                 self._uses[number] += 1
-                return responses[min(self._uses[number], len(responses)) - 1]
+                response = responses[min(self._uses[number], len(responses)) - 1]
+                out = response.out(self._calls[-1]) if callable(response.out) else response.out
+                return replace(response, out=out if isinstance(out, str) else json.dumps(out))
         return Response(err=f"no rule matches: docker {' '.join(words)}\n", code=1)
 
     def calls(self, start: str = "") -> list[Call]:
@@ -73,7 +76,7 @@ class ScriptedClient:
 
 
 class ScriptedProcess:
-    """The part of `subprocess.Popen` that `swarm.docker` uses, for one call to a `ScriptedClient`."""
+    """The part of `subprocess.Popen` that `Docker` uses, for one call to a `ScriptedClient`."""
 
     def __init__(
         self,
@@ -105,7 +108,8 @@ class ScriptedProcess:
         self.returncode = response.code
         if self._stdout == PIPE:
             return response.out.encode(), response.err.encode()
-        self._stdout.write(response.out.encode())
+        if not isinstance(self._stdout, int):
+            self._stdout.write(response.out.encode())
         return None, response.err.encode()
 
     def wait(self) -> int:
@@ -176,18 +180,6 @@ def task(of: dict[str, Any], state: str = "running", *, image: str | None = None
     }
 
 
-def on_five(client: ScriptedClient) -> None:
-    """Simulate a five-node swarm that meets the stack's requirements."""
-    on_nodes(
-        client,
-        node("m1", manager=True, labels={"manager-master": "true"}),
-        node("m2", manager=True, labels={"manager-rep1": "true"}),
-        node("m3", manager=True, labels={"manager-rep2": "true"}),
-        node("w1", labels={"worker1": "true", "fog": "1"}),
-        node("w2", labels={"worker2": "true", "fog": "3"}),
-    )
-
-
 def on_services(client: ScriptedClient, *looks: tuple[list[dict[str, Any]], list[Any]]) -> None:
     """Make each poll of the stack return the next pair of services and tasks. The last pair repeats."""
     client.on("service ls", *("".join(f"{each['Spec']['Name']}\n" for each in found) for found, _ in looks))
@@ -196,4 +188,3 @@ def on_services(client: ScriptedClient, *looks: tuple[list[dict[str, Any]], list
     client.on("stack ps", *("".join(f"{each['ID']}\n" for each in tasks) for found, tasks in looks if found))
     client.on("inspect --type task", *(tasks for _, tasks in looks if tasks))
     client.on("node ls", "id-m1 m1\n")
-    client.on("config ls", "")

@@ -11,14 +11,13 @@ import anyio
 import pytest
 import redis.asyncio
 
-from swarm.backup import EXPORT, IMPORT, PUT, missing_from
-from swarm.inside import BROKER_FILE
+from fogactors.deploy.backup import EXPORT, IMPORT, PUT, missing_from
+from fogactors.deploy.inside import BROKER_FILE
 from tests.services import RabbitMQ, RedisServer, ServiceFailed, ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
 from tests.support.errors import Mentions
 from tests.versions import EACH_VERSION
 
-STACK = ("--file", str(Path(__file__).parents[2] / "swarm/stack.yml"))
 SNAPSHOT = "REDIS0012 and so on"
 DEFINITIONS = {
     "rabbitmq_version": "4.1.6",
@@ -68,7 +67,7 @@ def inside(client):
 
 @pytest.fixture
 def copy(fog, inside):
-    assert fog("backup", "--out", "copy", *STACK)[0] == 0
+    assert fog("backup", "--out", "copy")[0] == 0
     inside.client.forget()
     return Path("copy")
 
@@ -78,13 +77,13 @@ def whole(monkeypatch):
     """Record calls to `wait_converged` instead of waiting. Convergence is tested separately."""
     waited: list[list[str]] = []
     monkeypatch.setattr(
-        "swarm.commands.wait_converged", lambda _docker, _stack, names, *_rest: waited.append(list(names))
+        "fogactors.cli.deploy.backups.wait_converged", lambda _docker, _stack, names, *_rest: waited.append(list(names))
     )
     return waited
 
 
 def test_backup_waits_for_redis_snapshot(fog, inside):
-    code, out, _ = fog("backup", "--out", "copy", *STACK)
+    code, out, _ = fog("backup", "--out", "copy")
     assert (code, out) == (0, "copy: redis.rdb 19 bytes, definitions.json 177 bytes\n")
     assert Path("copy/redis.rdb").read_text() == SNAPSHOT
     assert json.loads(Path("copy/definitions.json").read_text()) == DEFINITIONS
@@ -96,7 +95,7 @@ def test_backup_waits_for_redis_snapshot(fog, inside):
 
 
 def test_backup_defaults_to_timestamped_directory(fog, inside):
-    code, out, _ = fog("backup", "--json", *STACK)
+    code, out, _ = fog("backup", "--json")
     assert code == 0
     said = json.loads(out)
     assert said["folder"].startswith("backups/20")
@@ -118,7 +117,7 @@ def test_failed_backup_leaves_no_files(fog, inside, rule, answers, text):
         inside.client.on(rule, err="no space\n", code=1)
     else:
         inside.client.on(rule, *answers)
-    code, _, err = fog("backup", "--out", "copy", *STACK)
+    code, _, err = fog("backup", "--out", "copy")
     assert code == 1
     assert err == Mentions(text)
     assert not Path("copy").exists()
@@ -126,7 +125,7 @@ def test_failed_backup_leaves_no_files(fog, inside, rule, answers, text):
 
 
 def test_existing_backup_is_not_overwritten(fog, copy):
-    code, _, err = fog("backup", "--out", "copy", *STACK)
+    code, _, err = fog("backup", "--out", "copy")
     assert code == 2
     assert err == Mentions("copy", "--out")
     assert Path("copy/redis.rdb").read_text() == SNAPSHOT
@@ -134,7 +133,7 @@ def test_existing_backup_is_not_overwritten(fog, copy):
 
 def test_restore_stops_redis_replaces_data_and_restarts(fog, inside, copy, whole):
     inside.client.on("exec bbb sh -c", json.dumps({**DEFINITIONS, "queues": []}))
-    code, out, _ = fog("restore", "copy", "--yes", *STACK)
+    code, out, _ = fog("restore", "copy", "--yes")
     assert code == 0
     assert out.startswith("restored redis and rabbitmq from the backup of 20")
     order = [words for words in inside.words() if words[:2] in (["service", "scale"], ["run", "--rm"], ["exec", "-i"])]
@@ -151,7 +150,7 @@ def test_restore_stops_redis_replaces_data_and_restarts(fog, inside, copy, whole
 
 def test_redis_restarts_even_if_restore_fails(fog, inside, copy, whole):
     inside.client.on("run --rm", err="RDB is damaged\n", code=1)
-    code, _, err = fog("restore", "copy", "--yes", *STACK)
+    code, _, err = fog("restore", "copy", "--yes")
     assert code == 1
     assert "RDB is damaged" in err
     assert [words[-1] for words in inside.words("service scale")] == ["fog_redis=0", "fog_redis=1"]
@@ -159,14 +158,14 @@ def test_redis_restarts_even_if_restore_fails(fog, inside, copy, whole):
 
 
 def test_redis_restore_requires_confirmation(fog, inside, copy):
-    code, _, err = fog("restore", "copy", *STACK)
+    code, _, err = fog("restore", "copy")
     assert code == 2
     assert err == Mentions("Redis", "--yes")
     assert not inside.words()
 
 
 def test_restoring_only_the_broker_needs_no_confirmation(fog, inside, copy):
-    code, out, _ = fog("restore", "copy", "--only", "rabbitmq", *STACK)
+    code, out, _ = fog("restore", "copy", "--only", "rabbitmq")
     assert code == 0
     assert out.startswith("restored rabbitmq from the backup of")
     assert not inside.words("service scale")
@@ -210,11 +209,11 @@ def test_restore_skips_bindings_of_exclusive_queues():
 @pytest.mark.parametrize("file", ["redis.rdb", "definitions.json", "manifest.json"])
 def test_modified_backup_is_rejected(fog, inside, copy, file):
     (copy / file).write_text("other")
-    code, _, err = fog("restore", "copy", "--yes", *STACK)
+    code, _, err = fog("restore", "copy", "--yes")
     assert code == 2
     assert file in err
     (copy / file).unlink()
-    code, _, err = fog("restore", "copy", "--yes", *STACK)
+    code, _, err = fog("restore", "copy", "--yes")
     assert code == 2
     assert err == Mentions("No such file")
     assert not inside.words()

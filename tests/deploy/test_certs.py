@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from fogactors.deploy.certs import NAMES, create_certs
+from fogactors.deploy.env import COOKIE
+from fogactors.deploy.secrets import CERTIFICATES, of_certs
 from fogactors.errors import ConfigError
-from swarm.certs import NAMES, create_certs
-from swarm.env import COOKIE
-from swarm.secrets import CERTIFICATES, of_certs
 from tests.support.errors import Mentions, raises
 from tests.support.tls import set_expiry
 
@@ -179,16 +179,16 @@ def test_unfinished_ca_replacement_is_not_overwritten(tmp_path):
     create_certs(folder)
     create_certs(folder, renew_ca=True)
     copy = shutil.copytree(folder, tmp_path / "copy")
-    with raises(ConfigError, "previous-ca.crt", "make update"):
+    with raises(ConfigError, "previous-ca.crt", "fogactors deploy up"):
         create_certs(folder, renew_ca=True)
     assert all(file.read_bytes() == (copy / file.name).read_bytes() for file in folder.iterdir())
 
 
 def test_expiring_ca_must_be_replaced(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("swarm.certs.CA_DAYS", 29)
+        patch.setattr("fogactors.deploy.certs.CA_DAYS", 29)
         create_certs(tmp_path)
-    with raises(ConfigError, "ca.crt", "make certs ARGS=--renew-ca"):
+    with raises(ConfigError, "ca.crt", "fogactors deploy certs --renew-ca"):
         create_certs(tmp_path)
     create_certs(tmp_path, renew_ca=True)
     assert create_certs(tmp_path).made == ()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.docker import Docker, DockerFailed
+from fogactors.deploy.docker import Docker, DockerFailed
 from tests.support.errors import Mentions, raises
 
 

@@ -12,11 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from swarm.docker import Docker, DockerFailed, SwarmNode
-from swarm.doctor import Finding, Need, eligible_nodes, examine
-from swarm.env import PASSWORDS, generated
-from swarm.host import HostInfo, ask_hosts
-from tests.deploy.client import node, on_nodes
+from fogactors.deploy.docker import Docker, DockerFailed, SwarmNode
+from fogactors.deploy.doctor import Need, SwarmFinding, eligible_nodes, examine
+from fogactors.deploy.host import HostInfo, ask_hosts
+from tests.deploy.client import node
 from tests.support.errors import Mentions
 
 ROOT = Path(__file__).parents[2]
@@ -79,8 +78,13 @@ def test_healthy_swarm_has_no_findings():
         (changed("w1", engine="19.03.15"), "error", "w1", "20.10"),
         (changed("w1", engine="20.09"), "error", "w1", "20.10"),
         (changed("w1", engine="dev"), "warning", "w1", "version"),
-        (changed("m1", labels={}), "error", "rabbitmq1", "node.labels.manager-master == true; run `make label`"),
-        (changed("m1", labels={"manager-master": ""}), "error", "redis", "make label"),
+        (
+            changed("m1", labels={}),
+            "error",
+            "rabbitmq1",
+            "node.labels.manager-master == true; run `fogactors deploy label`",
+        ),
+        (changed("m1", labels={"manager-master": ""}), "error", "redis", "fogactors deploy label"),
         (changed("w2", labels={}), "error", "fog-node-3", "node.labels.fog == 3"),
         (changed("m2", labels={**PLACES["m2"], "manager-master": "true"}), "error", "rabbitmq1", ("m1", "m2")),
         (changed("m3", cpus=1), "error", "m3", ("CPU", 2)),
@@ -105,11 +109,13 @@ def test_host_with_minimum_resources_passes(name):
 def test_colocated_brokers_and_combined_memory_limits_are_reported():
     both = {**PLACES["m1"], **PLACES["m2"]}
     found = examine([host("m1", labels=both), host("m2", labels={}), *FIVE[2:]], NEEDS)
-    assert Finding("warning", "m1", Mentions("rabbitmq1", "rabbitmq2")) in found
+    assert SwarmFinding("warning", "m1", Mentions("rabbitmq1", "rabbitmq2")) in found
     limit = replace(NEEDS[0], memory_mb=4000)
     assert any(each.text == Mentions(4768) for each in examine(FIVE, [limit, *NEEDS[1:]]))
     beside = Need(service="fog-node-2", constraints=("node.labels.fog == 3",), memory_mb=1152)
-    assert examine(changed("w2", memory_mb=1900), [*NEEDS, beside]) == [Finding("error", "w2", Mentions(1900, 2176))]
+    assert examine(changed("w2", memory_mb=1900), [*NEEDS, beside]) == [
+        SwarmFinding("warning", "w2", Mentions(1900, 2176))
+    ]
 
 
 def test_low_disk_space_and_port_conflicts_are_reported():
@@ -120,10 +126,10 @@ def test_low_disk_space_and_port_conflicts_are_reported():
     }
     del hosts["w2"]
     assert examine(FIVE, NEEDS, hosts) == [
-        Finding("error", "w1", Mentions(10239, 10240)),
-        Finding("error", "m1", Mentions(15672, "rabbitmq1")),
-        Finding("warning", "w2", Mentions("disk", "ports")),
-        Finding("warning", "m2", Mentions(9464, "metrics-sink")),
+        SwarmFinding("error", "w1", Mentions(10239, 10240)),
+        SwarmFinding("error", "m1", Mentions(15672, "rabbitmq1")),
+        SwarmFinding("warning", "w2", Mentions("disk", "ports")),
+        SwarmFinding("warning", "m2", Mentions(9464, "metrics-sink")),
     ]
 
 
@@ -155,7 +161,7 @@ def test_host_reports_used_ports_and_free_disk_space():
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             other = free.getsockname()[1]
-        command = [sys.executable, str(ROOT / "swarm/host_info.py"), str(port), str(other)]
+        command = [sys.executable, str(ROOT / "fogactors/deploy/host_info.py"), str(port), str(other)]
         environment = {**os.environ, "FOG_HOST": "here"}
         done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
     said = json.loads(done.stdout)
@@ -202,44 +208,31 @@ def test_job_creation_error_is_reported(client):
 
 
 @pytest.fixture
-def swarm(client, fog):
-    nodes = [node(name, manager=name.startswith("m"), labels=labels) for name, labels in PLACES.items()]
-    on_nodes(client, *nodes)
-    client.on("service ls")
-    client.on("service create")
-    client.on("service rm")
-    client.on("service ps", "Running\n")
+def five(swarm, client):
+    swarm.set_nodes(*(node(name, manager=name.startswith("m"), labels=labels) for name, labels in PLACES.items()))
     client.on("service logs", "".join(answer(name) for name in PLACES))
-    Path(".env").write_text(
-        "".join(f"{name}={value}\n" for name, value in generated(PASSWORDS).items()) + "FOG_TLS=on\n"
-    )
     return client
 
 
-STACK = ("--file", str(ROOT / "swarm/stack.yml"))
-
-
-def test_command_succeeds_on_healthy_swarm(fog, swarm):
-    code, out, _ = fog("doctor", *STACK)
-    assert (code, out) == (0, "5 nodes, 10 services: 0 errors, 0 warnings\n")
-    [made] = swarm.calls("service create")
+def test_command_succeeds_on_healthy_swarm(fog, five):
+    code, out, _ = fog("doctor")
+    assert (code, out) == (0, Mentions("5 nodes, 11 services: 0 errors"))
+    [made] = five.calls("service create")
     assert set(made.words[-5:]) == {"8460", "9464", "15672", "15673", "15674"}
 
 
-def test_management_ui_without_tls_triggers_warning(fog, swarm):
-    with Path(".env").open("a") as file:
-        file.write("FOG_TLS=off\n")
-    code, out, _ = fog("doctor", *STACK)
+def test_management_ui_without_tls_triggers_warning(fog, five):
+    code, out, _ = fog("doctor")
     assert code == 0
     assert out == Mentions("warning", "rabbitmq1", "rabbitmq2", "rabbitmq3")
     assert out.endswith("0 errors, 1 warning\n")
 
 
-def test_command_lists_errors_and_exits_1(fog, swarm):
+def test_command_lists_errors_and_exits_1(fog, five):
     Path(".env").write_text("MQ_ADMIN_PASS=guest\n")
-    swarm.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES if name != "w1"))
-    swarm.on("service ps", "Failed\n")
-    code, out, _ = fog("doctor", *STACK)
+    five.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES if name != "w1"))
+    five.on("service ps", "Failed\n")
+    code, out, _ = fog("doctor")
     assert code == 1
     assert out == Mentions("error", "m2", "port", 15673, "rabbitmq2")
     assert out == Mentions("warning", "w1", "disk", "ports")
@@ -248,23 +241,23 @@ def test_command_lists_errors_and_exits_1(fog, swarm):
     assert "guest" not in out
 
 
-def test_doctor_ignores_ports_used_by_deployed_services(fog, swarm):
-    swarm.on("service ls", "fog_rabbitmq2\n")
-    swarm.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES))
-    code, out, _ = fog("doctor", *STACK)
+def test_doctor_ignores_ports_used_by_deployed_services(fog, five):
+    five.on("service ls", "fog_rabbitmq2\n")
+    five.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES))
+    code, out, _ = fog("doctor")
     assert code == 0, out
 
 
-def test_no_hosts_option_skips_host_checks(fog, swarm):
-    code, out, _ = fog("doctor", *STACK, "--no-hosts", "--json")
+def test_no_hosts_option_skips_host_checks(fog, five):
+    code, out, _ = fog("doctor", "--no-hosts", "--json")
     said = json.loads(out)
-    assert (code, said["ok"], said["findings"], said["hosts"]) == (0, True, [], None)
-    assert not swarm.calls("service create")
+    assert (code, said["ok"], said["hosts"]) == (0, True, None)
+    assert not five.calls("service create")
 
 
-def test_failed_host_checks_are_warnings(fog, swarm):
-    swarm.on("service create", err="No such image: fogactors", code=1)
-    code, out, err = fog("doctor", *STACK)
+def test_failed_host_checks_are_warnings(fog, five):
+    five.on("service create", err="No such image: fogactors", code=1)
+    code, out, err = fog("doctor")
     assert code == 0
     assert "No such image" in err
     assert out.splitlines().count(Mentions("warning", "disk", "ports")) == 5

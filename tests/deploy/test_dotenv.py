@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.env import read_env
+from fogactors.deploy.env import read_env
 
 SITE = {"SITE_PASSWORD": "kT9vx2Qw8zLm4Rb", "NOTHING": ""}
 """The environment variables that are set during the tests."""

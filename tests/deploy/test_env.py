@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from fogactors.deploy.env import COOKIE, LOGINS, PASSWORDS, add_values, generated, read_env, values_of, warnings
 from fogactors.errors import ConfigError
-from swarm.env import COOKIE, LOGINS, PASSWORDS, add_values, generated, read_env, values_of, warnings
 from tests.support.errors import Mentions, raises
 
 REFERENCE = """\
@@ -72,12 +72,12 @@ def test_environment_overrides_file_and_logins_have_defaults():
     values = values_of(
         {"MQ_ADMIN_PASS": "file", "MQ_NODE1_WORKER": ""}, {"MQ_ADMIN_PASS": "env", "FOG_TLS": "on", "X": "1"}
     )
-    assert values == {**LOGINS, "FOG_TASKS_VERSION": "latest", "MQ_ADMIN_PASS": "env", "FOG_TLS": "on"}
+    assert values == {**LOGINS, "MQ_ADMIN_PASS": "env", "FOG_TLS": "on"}
 
 
-def test_tasks_image_version_defaults_to_stack_version():
-    assert values_of({"FOG_VERSION": "7"}, {})["FOG_TASKS_VERSION"] == "7"
-    assert values_of({"FOG_VERSION": "7", "FOG_TASKS_VERSION": "shop-3"}, {})["FOG_TASKS_VERSION"] == "shop-3"
+@pytest.mark.parametrize("registry", ["host:5000", "host:5000/"])
+def test_registry_gets_one_trailing_slash(registry):
+    assert values_of({"FOG_REGISTRY": registry}, {})["FOG_REGISTRY"] == "host:5000/"
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,9 @@ def test_generated_password_never_resembles_placeholder(monkeypatch):
 
 
 def test_short_password_triggers_warning():
-    assert warnings({"REDIS_PASS": "kX9-w2"}) == [Mentions("REDIS_PASS", 12, "make secrets ARGS='--renew REDIS_PASS'")]
+    assert warnings({"REDIS_PASS": "kX9-w2"}) == [
+        Mentions("REDIS_PASS", 12, "fogactors deploy secrets --renew REDIS_PASS")
+    ]
 
 
 def test_adding_values_preserves_other_lines_and_creates_backup(tmp_path):

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
-from swarm.inside import view_of
+from fogactors.deploy.inside import view_of
 from tests.support.errors import Mentions
 
-STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
 NODES = ["rabbit@rabbitmq1", "rabbit@rabbitmq2", "rabbit@rabbitmq3"]
 STATUS = {"disk_nodes": NODES, "running_nodes": NODES, "alarms": [], "partitions": {}}
 QUEUES = [
@@ -50,7 +48,8 @@ def test_cluster_problems_are_reported(status, queues, lacking):
 def test_rabbitmq_command_queries_local_broker_container(fog, client):
     client.on("ps", "", "c0ffee\n")
     client.on("exec", STATUS, f"Listing queues\n{json.dumps(QUEUES)}")
-    code, out, err = fog("rabbitmq", "--file", STACK)
+    client.on("service ls", "fog_rabbitmq1\nfog_rabbitmq2\nfog_rabbitmq3\n")
+    code, out, err = fog("rabbitmq")
     assert (code, err) == (0, "")
     assert out == Mentions("queues", 2)
     asked = [call.words[4] for call in client.calls("ps")]
@@ -64,11 +63,12 @@ def test_rabbitmq_command_queries_local_broker_container(fog, client):
 def test_command_fails_for_degraded_cluster_or_no_local_broker(fog, client):
     client.on("ps", "c0ffee\n")
     client.on("exec", {**STATUS, "running_nodes": NODES[:2]}, QUEUES)
-    code, out, _ = fog("rabbitmq", "--file", STACK, "--json")
+    client.on("service ls", "fog_rabbitmq1\nfog_rabbitmq2\nfog_rabbitmq3\n")
+    code, out, _ = fog("rabbitmq", "--json")
     assert code == 1
     assert json.loads(out)["lacking"][0] == Mentions(2, 3)
     client.on("ps", "")
-    code, _, err = fog("rabbitmq", "--file", STACK)
+    code, _, err = fog("rabbitmq")
     assert code == 2
     assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3")
 

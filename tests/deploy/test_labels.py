@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from pathlib import Path
 
 import pytest
 
+from fogactors.deploy import labels
+from fogactors.deploy.docker import SwarmNode
+from fogactors.deploy.labels import BROKERS, PLACEMENTS, LabelChange, choose, consequences, plan_labels
+from fogactors.deploy.stack import bundled_stack
 from fogactors.errors import ConfigError
-from swarm import labels
-from swarm.docker import SwarmNode
-from swarm.labels import BROKERS, PLACEMENTS, Change, choose, consequences, plan_labels
-from swarm.stack import read_stack
 from tests.deploy.client import node, on_nodes
 from tests.support.errors import Mentions
 
@@ -22,7 +21,7 @@ def swarm_node(name: str, *, manager: bool = False, ready: bool = True, id: str 
     return SwarmNode(id or f"id-{name}", name, manager, ready, labels=named)
 
 
-def plan(found: list[SwarmNode], asked: Mapping[str, str]) -> list[Change]:
+def plan(found: list[SwarmNode], asked: Mapping[str, str]) -> list[LabelChange]:
     return plan_labels(found, choose(found, asked))
 
 
@@ -39,7 +38,7 @@ FRESH = {
 }
 
 
-def after(found: list[SwarmNode], changes: list[Change]) -> dict[str, dict[str, str]]:
+def after(found: list[SwarmNode], changes: list[LabelChange]) -> dict[str, dict[str, str]]:
     """Return each node's labels after the changes, keyed by node ID without the `id-` prefix."""
     have = {each.id: dict(each.labels) for each in found}
     for change in changes:
@@ -154,7 +153,7 @@ def test_placement_stays_on_unavailable_node_with_warning(pair):
     assert plan_labels(found, chosen) == []
     assert consequences(found, chosen, "fog", running=True) == [Mentions("m2", "id-old", "--manager-rep1 id-new")]
     both = [swarm_node("m2", manager=True, id="id-new", manager_rep1="true"), OLD, *OTHERS]
-    assert plan(both, {}) == [Change("m2 (id-old)", "id-old", "manager-rep1", {}, ("manager-rep1",))]
+    assert plan(both, {}) == [LabelChange("m2 (id-old)", "id-old", "manager-rep1", {}, ("manager-rep1",))]
 
 
 def test_unavailable_worker_triggers_warning():
@@ -173,12 +172,14 @@ def test_moving_broker_warns_about_stale_volume():
     assert said == (Mentions("rabbitmq2", "m4", "m2", "docker volume rm fog_rabbitmq2-data", "manager-rep1"))
     (said,) = consequences(found, choose(found, {"manager-master": "m4"}), "fog", running=True)
     assert said == Mentions("rabbitmq1", "m4")
-    assert said == Mentions("make restore")
+    assert said == Mentions("fogactors deploy restore")
 
 
 def test_replacing_removed_node_warns_that_redis_is_empty():
     found = [*UP[1:], SPARE[0]]
-    assert consequences(found, choose(found, {}), "fog", running=True) == [Mentions("rabbitmq1", "m4", "make restore")]
+    assert consequences(found, choose(found, {}), "fog", running=True) == [
+        Mentions("rabbitmq1", "m4", "fogactors deploy restore")
+    ]
 
 
 @pytest.mark.parametrize(
@@ -210,7 +211,7 @@ def test_moving_two_brokers_of_running_stack_is_rejected(found, asked, wrong):
     chosen = choose(found, asked)
     with pytest.raises(ConfigError) as error:
         consequences(found, chosen, "fog", running=True)
-    assert str(error.value) == (Mentions(wrong, "make rabbitmq"))
+    assert str(error.value) == (Mentions(wrong, "fogactors deploy rabbitmq"))
     assert consequences(found, chosen, "fog", running=False)
 
 
@@ -226,11 +227,11 @@ def test_broker_can_move_from_unavailable_host():
 
 
 def test_placements_match_stack_file():
-    stack = read_stack(Path(__file__).parents[2] / "swarm" / "stack.yml", {})
+    stack = bundled_stack("fog", {}, 5)
     for place, broker in BROKERS.items():
-        assert stack.constraint(broker) == f"node.labels.{place} == true"
+        assert stack.constraints(broker) == [f"node.labels.{place} == true"]
         assert f"{broker}-data" in [each["source"] for each in stack.services[broker]["volumes"] if "source" in each]
-    assert stack.constraint("redis") == f"node.labels.{labels.MASTER} == true"
+    assert stack.constraints("redis") == [f"node.labels.{labels.MASTER} == true"]
     assert list(BROKERS.values()) == stack.brokers
 
 
@@ -245,7 +246,7 @@ def test_placements_match_stack_file():
             {},
             "--manager-rep2",
         ),
-        (FIVE[:4], {}, "--worker2"),
+        (FIVE[:4], {"worker1": "w1"}, "--worker2"),
         (
             [*FIVE[:3], swarm_node("w1", worker1="true"), swarm_node("w2", worker1="true")],
             {},

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
-from swarm.env import PASSWORDS, generated
-from swarm.secrets import superseded
-from swarm.stack import read_stack
-from tests.deploy.client import on_five, on_services, service, task
+from fogactors.deploy.secrets import superseded
+from tests.deploy.client import service
+from tests.deploy.swarm import write
 from tests.support.errors import Mentions
-
-STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
-NAMES = list(read_stack(Path(STACK), {}).services)
 
 
 def made(name: str, day: int, *, key: str = "") -> dict[str, Any]:
@@ -64,55 +59,41 @@ def test_unversioned_names_are_ignored():
     assert superseded("secret", "fog", [made(f"fog_mine_0000000{day}", day, key="x") for day in (1, 2)], []) == []
 
 
-def swarm_with_old_ones(client) -> list[Any]:
-    """Simulate a running stack with two unused versions each of the reaper's password and redis.conf."""
-    Path(".env").write_text("".join(f"{name}={value}\n" for name, value in generated(PASSWORDS).items()))
-    on_five(client)
-    found = [service(name) for name in NAMES]
-    on_services(client, (found, [task(each) for each in found]))
-    passwords = [made(f"fog_reaper_password_0000000{day}", day, key="reaper_password") for day in (1, 2)]
-    configs = [made(redis_conf(day), day) for day in (1, 2)]
-    client.on("secret ls", "".join(f"{each['Spec']['Name']}\n" for each in passwords))
-    client.on("config ls", "".join(f"{each['Spec']['Name']}\n" for each in configs))
-    client.on("secret inspect", passwords)
-    client.on("config inspect", configs)
-    client.on("secret create", "id\n")
-    client.on("stack deploy", "")
-    return found
+def renew(fog, *options: str) -> tuple[int, str, str]:
+    assert fog("secrets", "--renew", "FOG_CONSOLE_TOKEN")[0] == 0
+    return fog("up", *options)
 
 
-def removals(client) -> list[list[str]]:
-    return [call.words for call in client.calls() if call.words[1:2] == ["rm"]]
+def tokens(swarm) -> list[str]:
+    return [name for name in swarm.files["secret"] if "console_token" in name]
 
 
-def test_successful_deploy_removes_and_reports_old_versions(fog, client):
-    swarm_with_old_ones(client)
-    client.on("secret rm", "")
-    client.on("config rm", "")
-    code, out, err = fog("deploy", "--file", STACK, "--json")
-    assert code == 0
-    assert removals(client) == [["secret", "rm", "fog_reaper_password_00000001"], ["config", "rm", redis_conf(1)]]
-    assert json.loads(out)["removed"] == ["fog_reaper_password_00000001", redis_conf(1)]
-    assert err == (Mentions("fog_reaper_password_00000001", "fog_redis_conf_00000001"))
+def test_successful_deploy_removes_and_reports_old_versions(fog, deployed):
+    [first] = tokens(deployed)
+    renew(fog)
+    code, out, err = renew(fog, "--json")
+    assert (code, json.loads(out)["removed"]) == (0, [first])
+    assert first in err
+    assert len(tokens(deployed)) == 2
 
 
-def test_failed_removal_is_reported_without_failing_deploy(fog, client):
-    swarm_with_old_ones(client)
-    client.on("secret rm", err="Error response: secret is in use by the following service: mine", code=1)
-    client.on("config rm", "")
-    code, _, err = fog("deploy", "--file", STACK)
-    assert code == 0
-    assert err.splitlines() == [
-        Mentions("fog_redis_conf_00000001"),
-        Mentions("docker secret rm fog_reaper_password_00000001", "secret is in use"),
-    ]
+def test_failed_removal_is_reported_without_failing_deploy(fog, deployed):
+    renew(fog)
+    deployed.client.on("secret rm", err="Error response: secret is in use by the following service: mine", code=1)
+    code, _, err = renew(fog)
+    assert (code, err) == (0, Mentions("docker secret rm", "secret is in use"))
 
 
-def test_nothing_is_removed_before_services_converge(fog, client):
-    found = swarm_with_old_ones(client)
-    on_services(client, (found, [task(each, "failed", err="no such image") for each in found]))
-    assert fog("deploy", "--file", STACK, "--wait", "0")[0] == 0
-    code, _, err = fog("deploy", "--file", STACK, "--wait", "0.05")
-    assert code == 1
-    assert err == Mentions(0.05)
-    assert removals(client) == []
+def test_nothing_is_removed_before_services_converge(fog, deployed):
+    renew(fog, "--wait", "0")
+    renew(fog, "--wait", "0")
+    assert len(tokens(deployed)) == 3
+
+
+def test_settings_of_earlier_releases_are_kept_for_rollbacks(fog, deployed):
+    for number in range(3):
+        write("actors.toml", f"# release {number}\n")
+        assert fog("up")[0] == 0
+    for _ in range(2):
+        assert fog("rollback")[0] == 0
+    assert deployed.mounted("fog-node-1", "config", "actors_toml") == "# release 0\n"

@@ -1,14 +1,14 @@
-"""Tests of `make secrets` and the secrets that a deployment creates."""
+"""Tests of `fogactors deploy secrets` and the secrets that a deployment creates."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
 
+from fogactors.deploy.docker import Docker
+from fogactors.deploy.env import PASSWORDS, generated, read_env, values_of
+from fogactors.deploy.secrets import create, in_use, missing, of_certs, of_values, variable
 from fogactors.errors import ConfigError
-from swarm.docker import Docker
-from swarm.env import PASSWORDS, generated, read_env, values_of
-from swarm.secrets import create, in_use, missing, of_certs, of_values, variable
 from tests.support.errors import Mentions, raises
 
 GUESSED = "changeme"
@@ -31,15 +31,16 @@ def test_secret_names_depend_on_content_without_revealing_it():
 
 
 def test_missing_passwords_are_reported():
-    with raises(ConfigError, "REDIS_PASS", "FOG_REAPER_PASS", "make secrets"):
+    with raises(ConfigError, "REDIS_PASS", "FOG_REAPER_PASS", "fogactors deploy secrets"):
         of_values("fog", {k: v for k, v in VALUES.items() if k not in ("REDIS_PASS", "FOG_REAPER_PASS")})
 
 
 def test_create_sends_only_missing_secrets_through_stdin(client):
     wanted = of_values("fog", VALUES)
     client.on("secret ls", "".join(f"{each.name}\n" for each in wanted[2:]))
+    client.on("config ls", "")
     client.on("secret create", "id\n")
-    assert create(Docker(), wanted) == [each.name for each in wanted[:2]]
+    assert create(Docker(), "fog", wanted) == [each.name for each in wanted[:2]]
     calls = client.calls("secret create")
     assert [(call.words[-2:], call.stdin) for call in calls] == [
         ([each.name, "-"], each.content.decode()) for each in wanted[:2]
@@ -48,7 +49,7 @@ def test_create_sends_only_missing_secrets_through_stdin(client):
 
 
 def test_certificates_become_secrets(tmp_path):
-    with raises(ConfigError, "ca.crt", "make certs"):
+    with raises(ConfigError, "ca.crt", "fogactors deploy certs"):
         of_certs("fog", tmp_path, VALUES)
     for name in ("ca.crt", "server.crt", "server.key"):
         (tmp_path / name).write_text(name)

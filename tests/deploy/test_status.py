@@ -1,4 +1,4 @@
-"""Tests of `make status`. tests/swarm/test_scenarios.py runs it on the real stack."""
+"""Tests of `fogactors deploy status`. tests/swarm/test_scenarios.py runs it on the real stack."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_service_without_container_is_a_problem(fog, client):
     on_services(client, ([redis], [task(redis, "rejected", err="no suitable node")]))
     code, out, _ = fog("status", "--json")
     [problem] = json.loads(out)["problems"]
-    assert (code, problem["code"], problem["todo"]) == (1, "service_down", "make doctor")
+    assert (code, problem["code"], problem["todo"]) == (1, "service_down", "fogactors deploy doctor")
     assert problem["what"] == Mentions("redis", "0/1", "no suitable node")
 
 
@@ -74,4 +74,4 @@ def test_services_are_shown_if_fogactors_status_cannot_run(fog, client, command,
 def test_missing_stack_is_an_error(fog, client):
     on_services(client, ([], []))
     code, _, err = fog("status")
-    assert (code, err) == (2, Mentions("fog", "make up"))
+    assert (code, err) == (2, Mentions("fog", "fogactors deploy up"))

@@ -15,9 +15,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from fogactors.deploy.certs import create_certs
+from fogactors.deploy.secrets import CERTIFICATES
 from images.redis.member import PORT, Group
-from swarm.certs import create_certs
-from swarm.secrets import CERTIFICATES
 from tests.images.conf import IMAGES
 from tests.images.test_stack import TLS
 from tests.support.tls import set_expiry

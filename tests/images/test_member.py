@@ -14,6 +14,8 @@ import anyio
 import pytest
 import redis
 
+from fogactors.deploy.backup import PUT
+from fogactors.deploy.stack import bundled_stack
 from images.redis.member import (
     GROUP,
     POSITION_DB,
@@ -26,9 +28,6 @@ from images.redis.member import (
     decide,
     set_aside,
 )
-from swarm.backup import PUT
-from swarm.stack import read_stack
-from tests.images.conf import IMAGES
 from tests.images.members import PASSWORD, Members
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.releases import REDIS
@@ -331,8 +330,8 @@ def test_damaged_data_stays_in_place_without_a_healthy_primary(tmp_path):
 
 def client_options(service: str, *, replicated: str) -> str:
     """Return the options that the health check of a service uses in a stack with TLS."""
-    stack = read_stack(IMAGES.parent / "swarm/stack.yml", {"FOG_TLS": "on", "FOG_REDIS_REPLICATED": replicated})
-    return stack.documents[-1]["services"][service]["environment"]["REDIS_CLI_OPTIONS"]
+    stack = bundled_stack("fog", {"FOG_TLS": "on", "FOG_REDIS_REPLICATED": replicated}, 3)
+    return stack.services[service]["environment"]["REDIS_CLI_OPTIONS"]
 
 
 @pytest.mark.services

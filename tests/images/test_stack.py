@@ -20,7 +20,7 @@ SWARM = Path(__file__).parents[2] / "swarm"
 STACK = yaml.safe_load((SWARM / "stack.yml").read_text())
 TLS = yaml.safe_load((SWARM / "tls.yml").read_text())
 ENCRYPTED = yaml.safe_load((SWARM / "encrypted.yml").read_text())
-SERVICES = STACK["services"]
+SERVICES = {name: service for name, service in STACK["services"].items() if name != "settings"}
 BROKERS = {"rabbitmq1": "manager-master", "rabbitmq2": "manager-rep1", "rabbitmq3": "manager-rep2"}
 ROLE_OF = {name: service["command"][1] for name, service in SERVICES.items() if "command" in service}
 IGNORED = {"build", "container_name", "depends_on", "restart", "env_file", "extends", "links", "mem_limit"}
@@ -49,7 +49,7 @@ def test_each_service_has_required_swarm_options(name):
     assert deploy["update_config"]["order"] == deploy["rollback_config"]["order"] == order
     assert deploy["update_config"]["failure_action"] == "rollback"
     assert deploy["resources"]["limits"].keys() >= {"memory", "pids"}
-    assert all("==" in constraint for constraint in deploy["placement"]["constraints"])
+    assert all("==" in constraint for constraint in deploy.get("placement", {}).get("constraints", ()))
     assert service["init"] is True
     assert service["read_only"] is True
     assert service["cap_drop"] == ["ALL"]
@@ -64,7 +64,7 @@ def test_broker_has_fixed_name_host_and_volume(name):
     assert service["hostname"] == name
     assert service["deploy"]["placement"]["constraints"] == [f"node.labels.{BROKERS[name]} == true"]
     assert service["deploy"].get("replicas", 1) == 1
-    data = [each for each in service["volumes"] if each["type"] == "volume"]
+    data = [each for each in service["volumes"] if each["type"] == "volume" and not each.get("read_only")]
     assert data == [{"type": "volume", "source": f"{name}-data", "target": "/var/lib/rabbitmq"}]
     published = [port["published"] for port in service["ports"]]
     assert published == [15671 + int(name[-1])]
@@ -139,10 +139,21 @@ def test_all_secrets_are_used_and_external():
             assert key.endswith("_FILE") or "PASS" not in key, (key, value)
 
 
-def test_configs_reference_existing_files_with_versioned_names():
-    for name, config in STACK["configs"].items():
+@pytest.mark.parametrize("file", ["swarm/stack.yml", "compose.yml"])
+def test_every_log_is_limited(file):
+    for service in yaml.safe_load((SWARM.parent / file).read_text())["services"].values():
+        assert service["logging"]["options"].keys() == {"max-size", "max-file"}
+
+
+def test_servers_read_the_settings_from_a_volume_instead_of_a_config():
+    for name in (*BROKERS, "redis"):
+        assert "actors_toml" not in [config["source"] for config in SERVICES[name]["configs"]]
+        assert "settings" in [mount.get("source") for mount in SERVICES[name]["volumes"]]
+
+
+def test_configs_reference_existing_files():
+    for config in STACK["configs"].values():
         assert (SWARM / config["file"]).is_file()
-        assert config["name"] == f"fog_{name}_${{FOG_CONFIG_{name.upper()}:-0}}"
     used = {each["source"] for service in SERVICES.values() for each in service["configs"]}
     assert used == STACK["configs"].keys()
 
@@ -159,9 +170,8 @@ def test_all_services_use_tls_and_only_servers_receive_private_key():
         assert "ports" not in service  # Swarm would add them to the existing ports.
     assert set(TLS["secrets"]) == {"tls_ca", "tls_cert", "tls_key"}
     assert TLS["configs"].keys() <= STACK["configs"].keys()
-    for name, config in TLS["configs"].items():
+    for config in TLS["configs"].values():
         assert (SWARM / config["file"]).is_file()
-        assert config["name"] == f"fog_{name}_tls_${{FOG_CONFIG_{name.upper()}:-0}}"
 
 
 def test_encryption_preserves_other_network_options():
@@ -188,10 +198,12 @@ def test_container_memory_covers_tasks_and_executor():
         limits = service["deploy"]["resources"]["limits"]
         assert float(limits["cpus"]) == tier.cpu
         assert limits["memory"] == f"{tier.memory_mb + OWN_MB}M"
+        assert service["deploy"]["resources"]["reservations"]["memory"] == f"{(tier.memory_mb + OWN_MB) // 2}M"
 
 
 def test_fog_nodes_are_placed_by_label():
-    places = {name: SERVICES[name]["deploy"]["placement"]["constraints"] for name in SERVICES if name.startswith("fog")}
+    services = yaml.safe_load((SWARM / "five-hosts.yml").read_text())["services"]
+    places = {name: service["deploy"]["placement"]["constraints"] for name, service in services.items()}
     assert places == {
         "fog-node-1": ["node.labels.fog == 1"],
         "fog-node-2": ["node.labels.fog == 3"],

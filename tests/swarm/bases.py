@@ -48,6 +48,16 @@ RUN ln -s /usr/bin/python3 /usr/local/bin/python && ln -s /usr/bin/python3 /usr/
 ENV LANG=C.UTF-8
 CMD ["python3"]
 """
+# Like the official image, this creates a database on first start, with the password in POSTGRES_PASSWORD_FILE.
+_POSTGRES = """
+RUN apt-get update && apt-get install --yes --no-install-recommends postgresql-17 \\
+ && install -d -o postgres -g postgres -m 0700 /var/lib/postgresql/data
+ENV PATH=/usr/lib/postgresql/17/bin:/usr/bin:/bin PGDATA=/var/lib/postgresql/data
+USER postgres
+STOPSIGNAL SIGINT
+CMD [ -e $PGDATA/PG_VERSION ] || { initdb --auth-local trust --pwfile "$POSTGRES_PASSWORD_FILE" \\
+ && echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf; }; exec postgres -c 'listen_addresses=*'
+"""
 
 
 @dataclass(frozen=True)
@@ -64,7 +74,17 @@ BASES = {
     "rabbitmq-4.0": Base("rabbitmq:4.0-management", TRIXIE, _RABBITMQ),
     "redis": Base("redis:8", FORKY, _REDIS),
     "python": Base("python:3.13-slim", TRIXIE, _PYTHON),
+    "postgres": Base("postgres:17", TRIXIE, _POSTGRES),
 }
+
+
+def base_variables(builder: Engine, rabbitmq: str) -> dict[str, str]:
+    """Return the variables that make `fogactors deploy` build on the stand-ins, for a RabbitMQ version such as 4.3."""
+    return {
+        "BASE_RABBITMQ": ensure_base(builder, f"rabbitmq-{rabbitmq}"),
+        "BASE_REDIS": ensure_base(builder, "redis"),
+        "BASE_PYTHON": ensure_base(builder, "python"),
+    }
 
 
 def ensure_base(builder: Engine, name: str) -> str:

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from swarm.stack import SENTINEL_URL
+from fogactors.deploy.stack import SENTINEL_URL
 from tests.swarm.hosts import REGISTRY
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES
 from tests.swarm.shell import DOCKER, SwarmFailed, run, wait_for

@@ -14,15 +14,15 @@ from tests.swarm.testbed import testbed as make_testbed
 
 
 @pytest.fixture(scope="module")
-def bed() -> Iterator[Testbed]:
-    """Provide a five-host Swarm and an engine for building images."""
+def bed(request: pytest.FixtureRequest) -> Iterator[Testbed]:
+    """Provide a Swarm and an engine for building images. The Swarm has five hosts, unless the module sets `SIZE`."""
     try:
         made = make_testbed()
         bed = made.__enter__()
     except ServiceUnavailable as error:
         skip_or_fail(error)
     try:
-        bed.hosts.form_swarm()
+        bed.hosts.form_swarm(getattr(request.module, "SIZE", 5))
         yield bed
     finally:
         made.__exit__(None, None, None)

@@ -34,8 +34,8 @@ tasks per second met their targets. At 500 tasks per second, four runs [missed a
 | The host that runs a broker and Redis fails | Up to about 7 s; at 500 tasks per second, some tasks waited for about 40 s | Delayed by up to about 9 s; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
 | The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 6 s, although some tasks wait for about 40 s; the store accepts writes again within 7 s | Delayed by up to 4 s; some publishes need a retry |
-| `make update` performs a rolling update | Less than 1 s; the update of a replicated Redis pauses store writes for up to 7 s | Delayed by less than 1 s; a few publishes may need a retry |
-| `make up` changes all services at once | About 14 s | Delayed by about 10 s; publishes may raise `BusUnavailable` |
+| `fogactors deploy up` performs a rolling update | Less than 1 s; the update of a replicated Redis pauses store writes for up to 7 s | Delayed by less than 1 s; a few publishes may need a retry |
+| `deploy up` changes all services at once | About 14 s | Delayed by about 10 s; publishes may raise `BusUnavailable` |
 
 The long waits affect tasks that a broker was delivering when it failed. The other brokers
 [requeue these tasks](cluster.md#network-partitions) only after they have detected the failure. If a worker had already
@@ -219,31 +219,34 @@ _SECTIONS = {
         "On three brokers without Swarm, a service's delay queue, a system queue, an exchange, a binding and a policy "
         "are deleted in turn, each while a delayed task is submitted. The table shows when each item was restored.",
     ),
-    "after a restore": ("After a restore", "The stack runs tasks after `make restore` has restored a backup."),
-    "rolling update": ("Rolling update", "`make update` rolls out new images to every service."),
+    "after a restore": (
+        "After a restore",
+        "The stack runs tasks after `fogactors deploy restore` has restored a backup.",
+    ),
+    "rolling update": ("Rolling update", "`fogactors deploy up` rolls out new images to every service."),
     "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
     "new passwords": (
         "Password rotation",
-        "`make update` [replaces the passwords](../howto/rotate-password.md) of five users. Runs at 30 tasks per "
-        "second also replace those of the Redis administrator and of `submitter`, while the application logs in as "
+        "`fogactors deploy up` [replaces the passwords](../howto/rotate-password.md) of five users. Runs at 30 tasks "
+        "per second also replace those of the Redis administrator and of `submitter`, while the application logs in as "
         "`submitter2`.",
     ),
     "certificate renewed": (
         "Certificate renewed",
-        "`make update` deploys a [new server certificate](../howto/renew-certificates.md) from the same CA.",
+        "`fogactors deploy up` deploys a [new server certificate](../howto/renew-certificates.md) from the same CA.",
     ),
     "certificate expired": (
         "Certificate expired",
         "The certificate expires, and the brokers are killed, so that no client can connect to them. They restart, and "
-        "45 seconds later, `make certs` and `make up` renew the certificate.",
+        "45 seconds later, `fogactors deploy certs` and `deploy up` renew the certificate.",
     ),
     "CA replaced": (
         "CA replaced",
-        "`make update` deploys a new CA, while the application and an edge site trust only the previous one.",
+        "`fogactors deploy up` deploys a new CA, while the application and an edge site trust only the previous one.",
     ),
     "previous CA removed": (
         "Previous CA removed",
-        "`make update` removes the previous CA, after the application and the site have received the new one.",
+        "`fogactors deploy up` removes the previous CA, after the application and the site have received the new one.",
     ),
     "lost host replaced": (
         "Lost host replaced",
@@ -267,8 +270,8 @@ _SECTIONS = {
     ),
     "Redis members updated": (
         "Replicated Redis: rolling update",
-        "`make update` replaces the password that the members use among themselves, which restarts each of them three "
-        "times.",
+        "`fogactors deploy up` replaces the password that the members use among themselves, which restarts each of "
+        "them three times.",
     ),
 }
 """The heading and description of each section, by the prefix of its scenario names in failover.json."""

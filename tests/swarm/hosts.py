@@ -114,7 +114,7 @@ class Engine:
 
     def logs(self) -> list[Path]:
         """Return the containers' log files, which contain one JSON object per line of output."""
-        return sorted(self._data.glob("containers/*/*-json.log"))
+        return sorted(self._data.glob("containers/*/*-json.log*"))
 
     @property
     def is_on(self) -> bool:
@@ -240,15 +240,13 @@ class Hosts:
         remove_cgroups()
         remove_leg()
 
-    def form_swarm(self) -> None:
-        """Form a Swarm of three managers and two workers, without the routing mesh (see docs/reference/swarm.md)."""
+    def form_swarm(self, size: int = 5) -> None:
+        """Form a Swarm of the first `size` hosts, without the routing mesh (see docs/reference/swarm.md)."""
         first = self.engines[MANAGERS[0]]
         first.docker("swarm", "init", "--advertise-addr", first.address)
         first.docker("network", "rm", "ingress", stdin="y\n")
-        for name in MANAGERS[1:]:
-            self[name].join(first, "manager")
-        for name in WORKERS:
-            self[name].join(first, "worker")
+        for name in (*MANAGERS, *WORKERS)[1:size]:
+            self[name].join(first, "manager" if name in MANAGERS else "worker")
 
     def add(self, name: str) -> Engine:
         """Start an additional host, which has an empty disk and is not part of the Swarm."""

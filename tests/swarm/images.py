@@ -4,7 +4,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from tests.swarm.bases import ensure_base
+from tests.swarm.bases import base_variables, ensure_base
 from tests.swarm.hosts import REGISTRY
 from tests.swarm.shell import DOCKER, run
 from tests.swarm.testbed import Testbed
@@ -36,17 +36,14 @@ def build(bed: Testbed, version: str) -> str:
         "DOCKER": DOCKER,
         "DOCKER_HOST": builder.socket,
         "DOCKER_BUILDKIT": "0",
-        "PYTHON": sys.executable,
         "FOG_REGISTRY": f"{REGISTRY}/",
         "FOG_VERSION": tag,
-        "BASE_RABBITMQ": ensure_base(builder, f"rabbitmq-{version}"),
-        "BASE_REDIS": ensure_base(builder, "redis"),
-        "BASE_PYTHON": ensure_base(builder, "python"),
+        **base_variables(builder, version),
     }
-    run(("sh", str(ROOT / "images/build"), "--network", "host", "--quiet"), timeout=_BUILD_S, env=environment)
+    command = (sys.executable, "-m", "fogactors", "deploy", "build", "--push", "--options", "--network host --quiet")
+    run(("env", "-C", str(bed.folder), *command), timeout=_BUILD_S, env=environment)
     _build_load(bed, tag)
-    for name in ("fogactors", "fogactors-redis", "fogactors-rabbitmq", LOAD_IMAGE):
-        builder.docker("push", "--quiet", f"{REGISTRY}/{name}:{tag}", timeout=_PUSH_S)
+    builder.docker("push", "--quiet", f"{REGISTRY}/{LOAD_IMAGE}:{tag}", timeout=_PUSH_S)
     return tag
 
 

@@ -1,6 +1,6 @@
 """Deploy the unmodified swarm/stack.yml on the simulated hosts, and observe it from outside.
 
-Operations use the commands behind the make targets, as described in docs/reference/swarm.md. Observations do not.
+Operations use `fogactors deploy`, as described in docs/reference/swarm.md. Observations do not.
 """
 
 import base64
@@ -19,9 +19,9 @@ from datetime import datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from fogactors.deploy.env import PASSWORDS
+from fogactors.deploy.stack import MEMBERS
 from fogactors.runtime.config.tables import CONSOLE_PORT
-from swarm.env import PASSWORDS
-from swarm.stack import MEMBERS
 from tests.swarm.hosts import MANAGERS, REGISTRY, Engine
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES, ROOT
 from tests.swarm.shell import DOCKER, SwarmFailed, run, wait_for
@@ -60,7 +60,8 @@ class Stack:
         self.replicated = replicated
         self.broker_hosts = dict(BROKERS)
         """The host of each broker, which differs from `BROKERS` after a host has been replaced."""
-        self._clone = ROOT
+        self._project = bed.folder / "project"
+        self._project.mkdir()
         self.certs = bed.folder / "certs"
         self.cold_start_s = 0.0
         self._env = bed.folder / "stack.env"
@@ -76,10 +77,10 @@ class Stack:
                 return engine
         raise SwarmFailed("no manager is on")
 
-    def make(
+    def command(
         self, target: str, *options: str, host: str = "", tag: str = "", timeout: float = _DEPLOY_S, code: int = 0
     ) -> str:
-        """Run the `python -m swarm` command behind `make TARGET` on a manager, and return its output.
+        """Run a subcommand of `fogactors deploy` on a manager, and return its output.
 
         Raise `SwarmFailed` unless it exits with `code`.
         """
@@ -95,28 +96,25 @@ class Stack:
             "FOG_SITES": "on" if self.tls else "off",
             "FOG_REDIS_REPLICATED": "on" if self.replicated else "off",
         }
-        words = ("env", "-C", str(self._clone), sys.executable, "-m", "swarm", target, *options)
+        words = ("env", "-C", str(self._project), sys.executable, "-m", "fogactors", "deploy", target, *options)
         return run(words, timeout=timeout, env=environment, code=code)
 
     def add_roles(self, **roles: tuple[str, ...]) -> None:
-        """Deploy from a copy of the repository in which these users have additional roles, as a service requires."""
-        self._clone = self.bed.folder / "clone"
-        for name in ("images", "swarm"):
-            shutil.copytree(ROOT / name, self._clone / name)
+        """Give these users additional roles, as a service requires."""
         settings = (ROOT / "actors.toml").read_text()
         for user, added in roles.items():
             start = settings.index("] }\n", settings.index(f"\n{user} = {{"))
             settings = settings[:start] + "".join(f', "{role}"' for role in added) + settings[start:]
-        (self._clone / "actors.toml").write_text(settings)
+        (self._project / "actors.toml").write_text(settings)
 
     def prepare(self) -> None:
         """Create the labels, the passwords and, if TLS is enabled, the certificates."""
         # Keep replaced Swarm tasks, because their output contains the traces of the tasks that they ran.
         self.manager.docker("swarm", "update", "--task-history-limit", "100")
-        self.make("label")
-        self.make("secrets", "--env", str(self._env))
+        self.command("label")
+        self.command("secrets", "--env", str(self._env))
         if self.tls:
-            self.make("certs", "--certs", str(self.certs))
+            self.command("certs", "--certs", str(self.certs))
         self._read_passwords()
 
     def _read_passwords(self) -> None:
@@ -138,17 +136,17 @@ class Stack:
         """Deploy the stack, by default without waiting for it to start. Pass `tag` to switch to different images."""
         self.tag = tag or self.tag
         options = ("--env", str(self._env), "--certs", str(self.certs), "--wait", str(wait_s))
-        self.make("deploy", *options, timeout=_DEPLOY_S + wait_s)
+        self.command("up", "--all-at-once", *options, timeout=_DEPLOY_S + wait_s)
 
     def update(self, tag: str) -> str:
         """Update all services to the images with another tag, and return the command's output."""
-        said = self.make("update", "--env", str(self._env), "--certs", str(self.certs), tag=tag, timeout=1800)
+        said = self.command("up", "--env", str(self._env), "--certs", str(self.certs), tag=tag, timeout=1800)
         self.tag = tag
         return said
 
     def renew(self, *names: str) -> None:
         """Generate new passwords for these variables, and roll them out with an update."""
-        self.make("secrets", "--env", str(self._env), *(word for name in names for word in ("--renew", name)))
+        self.command("secrets", "--env", str(self._env), *(word for name in names for word in ("--renew", name)))
         self._read_passwords()
         self.update(self.tag)
 
@@ -246,22 +244,22 @@ class Stack:
             raise SwarmFailed(f"{error}: {'; '.join(problems[:6])}\n{self._evidence()}") from None
 
     def wait_no_problems(self, timeout: float) -> None:
-        """Wait until `make status` succeeds. Raise `SwarmFailed` with its output on a timeout."""
+        """Wait until `deploy status` succeeds. Raise `SwarmFailed` with its output on a timeout."""
 
         def succeeds() -> bool:
             with suppress(SwarmFailed):
-                return bool(self.make("status"))
+                return bool(self.command("status"))
             return False
 
         try:
-            wait_for("`make status` to succeed", succeeds, timeout=timeout, every=5)
+            wait_for("`deploy status` to succeed", succeeds, timeout=timeout, every=5)
         except SwarmFailed:
-            self.make("status")
+            self.command("status")
 
     def reported_problems(self, host: str = "") -> dict[str, str]:
-        """Return the summaries of the problems in `make status`, by code. Raise `SwarmFailed` if there are none."""
+        """Return the summaries of the problems in `deploy status`, by code. Raise `SwarmFailed` if there are none."""
         summaries: dict[str, str] = {}
-        for problem in json.loads(self.make("status", "--json", host=host, code=1))["problems"]:
+        for problem in json.loads(self.command("status", "--json", host=host, code=1))["problems"]:
             summaries[problem["code"]] = f"{summaries.get(problem['code'], '')}{problem['what']}\n"
         return summaries
 
@@ -321,10 +319,10 @@ class Stack:
 
         Swarm does not list a new task while it is waiting for the old one to stop.
         """
-        form = "{{.Image}} {{.CurrentState}}"
+        form = "{{.Image}} {{.CurrentState}} {{.Name}}"
         words = ("stack", "ps", "--filter", "desired-state=running", "--format", form, NAME)
         tasks = [line.split() for line in self.manager.docker(*words).splitlines()]
-        there = len(tasks) == len(self.images())
+        there = len({task[-1].partition(".")[0] for task in tasks}) == len(self.images())
         return there and all(image.endswith(f":{tag}") and state == "Running" for image, state, *_ in tasks)
 
     def services(self) -> str:

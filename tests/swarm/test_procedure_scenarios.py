@@ -70,7 +70,7 @@ def test_passwords_are_rotated_without_failing_a_submission(stack: Stack) -> Non
 
 
 def make_certs(stack: Stack, *options: str) -> None:
-    stack.make("certs", "--certs", str(stack.certs), *options)
+    stack.command("certs", "--certs", str(stack.certs), *options)
 
 
 def run_at_site(stack: Stack) -> None:
@@ -106,7 +106,7 @@ def test_ca_is_replaced_without_failing_a_submission(stack: Stack) -> None:
 
 def test_stack_outlasts_expired_certificate_and_recovers_after_renewal(stack: Stack) -> None:
     with procedure(stack, "certificate expired") as it:
-        expiry = time.time() + 60  # `make up` rejects a certificate that has already expired.
+        expiry = time.time() + 60  # `deploy up` rejects a certificate that has already expired.
         set_expiry(stack.certs / "server.crt", stack.certs / "ca.crt", expiry)
         stack.deploy()
         kill(stack, *BROKERS)  # This is faster than letting them stop in turn.
@@ -153,7 +153,7 @@ def restart_brokers(stack: Stack) -> None:
 def test_lost_host_of_broker_and_single_redis_is_replaced(stack: Stack) -> None:
     backup = stack.bed.folder / "backup-of-lost-host"
     stack.redis("set", "fog:kept", "in the backup")
-    stack.make("backup", "--out", str(backup))
+    stack.command("backup", "--out", str(backup))
     with procedure(stack, "lost host replaced", loses_results=True):
         stack.bed.hosts.power_cut("manager1")
         wait_for("Swarm to notice", lambda: is_down(stack, "manager1"), timeout=WAIT_S)
@@ -164,10 +164,10 @@ def test_lost_host_of_broker_and_single_redis_is_replaced(stack: Stack) -> None:
         stack.manager.docker("node", "demote", "manager1")
         remove_node(stack, "manager1")
         stack.bed.hosts.add("manager4").join(stack.manager, "manager")
-        stack.make("label", "--manager-master", "manager4")
+        stack.command("label", "--manager-master", "manager4")
         stack.broker_hosts["rabbitmq1"] = "manager4"
         wait_for("Redis", lambda: stack.hosts_of("redis") == ["manager4"], timeout=WAIT_S, every=3)
-        stack.make("restore", str(backup), "--only", "redis", "--yes", host="manager4")
+        stack.command("restore", str(backup), "--only", "redis", "--yes", host="manager4")
     assert stack.redis("get", "fog:kept") == "in the backup"
     wait_for("the other problems to end", lambda: stack.reported_problems().keys() == {"store_data_lost"}, timeout=120)
 
@@ -178,7 +178,7 @@ def test_running_host_of_broker_and_redis_primary_is_replaced(stack: Stack) -> N
     old = stack.broker_hosts["rabbitmq1"]  # The member on this host has taken over the data, so it is the primary.
     with procedure(stack, "running host replaced"):
         stack.bed.hosts.add("manager5").join(stack.manager, "manager")
-        stack.make("label", "--manager-master", "manager5")
+        stack.command("label", "--manager-master", "manager5")
         stack.broker_hosts["rabbitmq1"] = "manager5"
         wait_for("the new host", lambda: has_recovered(stack, "manager5"), timeout=WAIT_S, every=10)
 
@@ -191,10 +191,10 @@ def test_running_host_of_broker_and_redis_primary_is_replaced(stack: Stack) -> N
 
 
 def has_recovered(stack: Stack, host: str) -> bool:
-    """Return whether `make rabbitmq` and `make redis` succeed on a host."""
+    """Return whether `deploy rabbitmq` and `deploy redis` succeed on a host."""
     try:
-        stack.make("rabbitmq", host=host)
-        stack.make("redis", host=host)
+        stack.command("rabbitmq", host=host)
+        stack.command("redis", host=host)
     except SwarmFailed:
         return False
     return True

@@ -65,7 +65,7 @@ def test_cold_start_completes_within_three_minutes(stack: Stack) -> None:
     assert failover.missed(figures, must) == {}
 
 
-def test_make_status_combines_problems_from_fogactors_and_docker(stack: Stack) -> None:
+def test_deploy_status_combines_problems_from_fogactors_and_docker(stack: Stack) -> None:
     stack.wait_no_problems(120)
     stack.update_service("dlq-reaper", "--constraint-add", "node.hostname==nowhere")
     try:
@@ -373,10 +373,10 @@ def test_backup_restores_redis_and_broker_state(stack: Stack) -> None:
     folder, exchange = stack.bed.folder / "copy", f"/exchanges/{VHOST}/kept.by.a.copy"
     stack.redis("set", "fog:kept", "before")
     stack.api(exchange, method="PUT", body='{"type":"topic","durable":true}')
-    stack.make("backup", "--out", str(folder), host="manager1")
+    stack.command("backup", "--out", str(folder), host="manager1")
     stack.redis("set", "fog:kept", "after")
     stack.api(exchange, method="DELETE")
-    stack.make("restore", str(folder), "--yes", host="manager1")
+    stack.command("restore", str(folder), "--yes", host="manager1")
     assert stack.redis("get", "fog:kept") == "before"
     assert "kept.by.a.copy" in stack.exchanges()
     with scenario(stack, "after a restore") as it:

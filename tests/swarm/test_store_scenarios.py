@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from swarm.stack import MEMBERS
+from fogactors.deploy.stack import MEMBERS
 from tests.swarm.client import LoadRun, run_client, service_worker
 from tests.swarm.faults import overlay_cut, powered_off
 from tests.swarm.hosts import MANAGERS, WORKERS
@@ -46,11 +46,11 @@ def stack(bed: Testbed) -> Stack:
 
 
 def wait_primary(stack: Stack) -> str:
-    """Wait until `make redis` reports that Redis can afford to lose a member, and return the primary."""
+    """Wait until `deploy redis` reports that Redis can afford to lose a member, and return the primary."""
 
     def primary() -> str:
         try:
-            return json.loads(stack.make("redis", "--json"))["replication"]["primary"]
+            return json.loads(stack.command("redis", "--json"))["replication"]["primary"]
         except SwarmFailed:
             return ""
 
@@ -166,11 +166,11 @@ def test_flows_and_schedule_continue_after_restore(stack: Stack) -> None:
     replica = next(name for name in MEMBERS if name != primary)
     folder, report = stack.bed.folder / "backup-under-load", dict[str, Any]()
     with mixed_load(stack, "restore", report) as load:
-        stack.make("backup", "--out", str(folder), host=HOSTS[replica])
+        stack.command("backup", "--out", str(folder), host=HOSTS[replica])
         saved = time.time()
         load.wait_confirmed(10, timeout=60)  # The flows that are running in the backup finish meanwhile.
         stack.redis("set", "fog:after-the-backup", "1", service=wait_primary(stack))
-        stack.make("restore", str(folder), "--yes", host=HOSTS[replica])
+        stack.command("restore", str(folder), "--yes", host=HOSTS[replica])
         restored = time.time()
         loss = wait_for("the report of the restore", lambda: data_loss(stack), timeout=60)
         load.wait_confirmed(30, timeout=90)
@@ -190,8 +190,8 @@ def test_switching_between_single_and_replicated_redis_keeps_data(stack: Stack) 
     """Follow the procedures in docs/reference/swarm.md and docs/howto/replicate-redis.md."""
     folder = stack.bed.folder / "backup-for-switch"
     stack.redis("set", "fog:kept", "replicated", service=wait_primary(stack))
-    stack.make("backup", "--out", str(folder))
-    stack.make("down", timeout=700)
+    stack.command("backup", "--out", str(folder))
+    stack.command("down", timeout=700)
     stack.replicated = False
     try:
         with pytest.raises(SwarmFailed, match="FOG_REDIS_REPLICATED") as rejected:
@@ -200,7 +200,7 @@ def test_switching_between_single_and_replicated_redis_keeps_data(stack: Stack) 
         stack.manager.docker("secret", "rm", *secrets.split())
         stack.deploy(wait_s=280)
         stack.wait_whole(240)
-        stack.make("restore", str(folder), "--yes", host="manager1")
+        stack.command("restore", str(folder), "--yes", host="manager1")
         assert stack.redis("get", "fog:kept") == "replicated"
         stack.redis("set", "fog:kept", "single")
     finally:
@@ -208,4 +208,4 @@ def test_switching_between_single_and_replicated_redis_keeps_data(stack: Stack) 
         stack.deploy(wait_s=280)
     assert [stack.redis("get", "fog:kept", service=name) for name in MEMBERS] == ["single"] * 3
     stack.wait_whole(240)
-    stack.make("status")
+    stack.command("status")

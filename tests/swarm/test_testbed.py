@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from swarm.docker import Docker
-from swarm.host import ask_hosts
+from fogactors.deploy.docker import Docker
+from fogactors.deploy.host import ask_hosts
 from tests.swarm.bases import ensure_base
 from tests.swarm.faults import link_down, overlay_cut, powered_off
 from tests.swarm.hosts import Engine

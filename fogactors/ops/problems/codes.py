@@ -50,7 +50,7 @@ CriticalCode = Literal[
     # Edge sites
     "uplink_overflowed",
     "site_name_conflict",
-    # Reported only by `make status`
+    # Reported only by `fogactors deploy status`
     "status_unavailable",
 ]
 """Work has stopped or is about to stop, or data was lost."""
@@ -120,7 +120,7 @@ WarningCode = Literal[
     "missing_permission",
     "obsolete_user",
     "container_too_small",
-    # Reported only by `make status`
+    # Reported only by `fogactors deploy status`
     "service_down",
 ]
 """Work continues, but with less redundancy or capacity, or some of it has failed."""

@@ -161,10 +161,7 @@ def _more_memory(store: StoreStatus) -> str:
         return "raise [store] memory_mb and restart `fogactors up`"
     if store.sync is not None:  # This user could read the settings, so the server allows CONFIG.
         return "raise maxmemory with `redis-cli CONFIG SET maxmemory SIZE`, and in redis.conf"
-    return (
-        "raise maxmemory in the server's configuration "
-        "(on Swarm, edit images/redis/redis.conf and the memory limit of the Redis service, then run `make update`)"
-    )
+    return "raise maxmemory in the server's configuration (on Swarm, see docs/reference/swarm.md#configure-the-servers)"
 
 
 def check_replication(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -15,13 +15,13 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+from fogactors.deploy.docker import Docker, DockerFailed, wait_stopped
+from fogactors.deploy.inside import in_broker, in_redis, read_json, redis_info
 from fogactors.errors import ConfigError
-from swarm.docker import Docker, DockerFailed, wait_stopped
-from swarm.inside import in_broker, in_redis, read_json, redis_info
+from fogactors.util.clock import utc_now
 
 _RDB: Final = "redis.rdb"
 _DEFINITIONS: Final = "definitions.json"
@@ -76,7 +76,7 @@ replicated Redis copy this data, although theirs is newer (see images/redis/memb
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class BackupManifest:
     """The manifest of a backup.
 
     Args:
@@ -91,7 +91,7 @@ class Manifest:
     files: Mapping[str, str]
 
 
-def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> Manifest:
+def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> BackupManifest:
     """Write a backup to a new directory, which appears only once the backup is complete.
 
     Args:
@@ -111,7 +111,7 @@ def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> M
         with _private(work / _DEFINITIONS) as file:
             file.write(in_broker(docker, broker, *EXPORT).encode())
         files = {name: _digest(work / name) for name in (_RDB, _DEFINITIONS)}
-        copy = Manifest(stack, datetime.now(UTC).isoformat(timespec="seconds"), version, files)
+        copy = BackupManifest(stack, utc_now().isoformat(timespec="seconds"), version, files)
         with _private(work / _MANIFEST) as file:
             file.write(json.dumps(asdict(copy), indent=2).encode() + b"\n")
         work.rename(folder)
@@ -157,11 +157,11 @@ def _digest(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(folder: Path) -> BackupManifest:
     """Return the manifest of a backup. Raises `ConfigError` if the backup is incomplete or corrupt."""
     try:
         found: dict[str, Any] = json.loads((folder / _MANIFEST).read_bytes())
-        copy = Manifest(**found)
+        copy = BackupManifest(**found)
         for name in (_RDB, _DEFINITIONS):
             if _digest(folder / name) != copy.files[name]:
                 raise ConfigError(f"{folder / name} is corrupt: its checksum does not match the manifest")

@@ -7,12 +7,13 @@ values, and those match no constraint.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
+from fogactors.deploy.docker import Docker, SwarmNode
+from fogactors.deploy.stack import Layout
 from fogactors.errors import ConfigError
-from swarm.docker import Docker, SwarmNode
 
 MASTER: Final = "manager-master"
 PLACEMENTS: Final[Mapping[str, Mapping[str, str]]] = {
@@ -30,12 +31,14 @@ BROKERS: Final[Mapping[str, str]] = {
 }
 """The broker service that runs on each manager placement."""
 
+_REPLICAS: Final = ("manager-rep1", "manager-rep2")
+_WORKERS: Final = ("worker1", "worker2")
 _MANAGER: Final = "manager-"
 _NO_TASKS: Final = "cannot run tasks: it is down, drained or paused"
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class LabelChange:
     """The labels to add to and remove from a node.
 
     The node is identified by `id`, because two nodes can have the same name after a host is reinstalled.
@@ -48,8 +51,31 @@ class Change:
     remove: tuple[str, ...] = ()
 
 
+def layout_of(found: Sequence[SwarmNode], services: Collection[str]) -> Layout:
+    """Return the layout that the labels describe. Hosts that join the swarm later therefore do not change it.
+
+    Args:
+        services: The services that are deployed. A cluster remains one even if its other hosts have been removed.
+    """
+    labels = {label for node in found for label in node.labels}
+    if labels.isdisjoint(_REPLICAS) and BROKERS[_REPLICAS[0]] not in services:
+        return 1
+    return 5 if "fog" in labels else 3
+
+
+def _placements(found: Sequence[SwarmNode], asked: Collection[str]) -> list[str]:
+    """Return the placements that are requested or already in use, or for which the swarm has enough hosts."""
+    wanted = {*asked, *(label for node in found for label in node.labels)}
+    workers = [node for node in found if not node.manager]
+    if not wanted.isdisjoint((*_WORKERS, "fog")) or len(workers) >= len(_WORKERS):
+        return list(PLACEMENTS)
+    if not wanted.isdisjoint(_REPLICAS) or len(found) >= len(BROKERS):
+        return list(BROKERS)
+    return [MASTER]
+
+
 def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, SwarmNode]:
-    """Choose a node for each placement.
+    """Choose a node for each placement of the largest layout that fits the swarm.
 
     A placement that is not in `asked` keeps its current node. An unassigned placement goes to the first available
     manager or worker in name order. On request, one node can have several manager placements, as in a single-machine
@@ -61,10 +87,11 @@ def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, Sw
     Raises:
         ConfigError: A node does not exist, is ambiguous or is unsuitable for its placement.
     """
+    places = _placements(found, asked)
     chosen = {place: _named(name, found) for place, name in asked.items()}
     # A node that receives a new placement loses its other placements of the same kind (manager or worker).
     new = {(_is_manager(place), node.id) for place, node in chosen.items() if place not in node.labels}
-    for place in [place for place in PLACEMENTS if place not in asked]:
+    for place in [place for place in places if place not in asked]:
         holders = [node for node in found if place in node.labels and (_is_manager(place), node.id) not in new]
         if len(holders) > 1 and len({node.name for node in holders}) == 1:
             holders = [node for node in holders if node.ready] or holders
@@ -78,17 +105,37 @@ def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, Sw
         if _is_manager(place) and not node.manager:
             text = f"{place} requires a manager, but {_called(node, found)} is a worker"
             raise ConfigError(f"{text}; run `docker node promote {_word(node, found)}`")
-    for place in PLACEMENTS:
+    for place in places:
         if place not in chosen:
             chosen[place] = _free(place, found, chosen)
-    if chosen["worker1"].id == chosen["worker2"].id:
+    if "worker1" in places and chosen["worker1"].id == chosen["worker2"].id:
         raise ConfigError(f"worker1 and worker2 need different nodes, but both use {_called(chosen['worker1'], found)}")
-    return {place: chosen[place] for place in PLACEMENTS}
+    return {place: chosen[place] for place in places}
 
 
-def plan_labels(found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode]) -> list[Change]:
+def plan_labels(found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode]) -> list[LabelChange]:
     """Return the label changes that assign each placement to its chosen node."""
-    return [change for place in PLACEMENTS for change in _changes(place, chosen, found)]
+    return [change for place in chosen for change in _changes(place, chosen, found)]
+
+
+def labels_to_deploy_on(
+    found: Sequence[SwarmNode], services: Collection[str]
+) -> tuple[list[SwarmNode], list[LabelChange]]:
+    """Return the nodes as a deployment will find them, and the label changes that it has to apply first.
+
+    Only a new swarm is labeled automatically. Later, a new placement could move a broker or Redis away from its data.
+
+    Args:
+        services: The services that are deployed.
+    """
+    if services or any(node.labels.get(place) == "true" for node in found for place in BROKERS):
+        return list(found), []
+    changes = plan_labels(found, choose(found, {}))
+    labels = {node.id: dict(node.labels) for node in found}
+    for change in changes:
+        kept = {key: value for key, value in labels[change.id].items() if key not in change.remove}
+        labels[change.id] = kept | dict(change.add)
+    return [replace(node, labels=labels[node.id]) for node in found], changes
 
 
 def consequences(
@@ -99,13 +146,13 @@ def consequences(
     Raises:
         ConfigError: The stack is `running`, and two of its brokers would be without data at the same time.
     """
-    previous = {place: _old(place, chosen[place], found) for place in BROKERS}
+    previous = {place: _old(place, chosen[place], found) for place in BROKERS if place in chosen}
     moves = {place: old for place, old in previous.items() if old is not None}
     if running:
         _check(moves, chosen, found)
     output = [_of_move(place, old, chosen[place], found, stack) for place, old in moves.items()]
     if running:  # The previous node of these placements has been removed from the swarm.
-        unassigned = [place for place in BROKERS if not any(place in node.labels for node in found)]
+        unassigned = [place for place in previous if not any(place in node.labels for node in found)]
         output += [_of_empty_start(place, chosen[place], found) for place in unassigned]
     return [text for text in output if text] + [
         f"{place} is on {_called(node, found)}, which {_NO_TASKS}; {_remedy(place, node, found)}"
@@ -135,7 +182,7 @@ def _check(moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], foun
         return
     raise ConfigError(
         f"{problem}, which would leave no majority for a broker without data to join; move one broker at a time, and "
-        "only when `make rabbitmq` reports a healthy cluster"
+        "only when `fogactors deploy rabbitmq` reports a healthy cluster"
     )
 
 
@@ -143,7 +190,7 @@ def _unavailable_broker(
     moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]
 ) -> str:
     """Describe a broker that is not moving and whose node indicates that it is down, or return an empty string."""
-    for place in BROKERS:
+    for place in filter(chosen.__contains__, BROKERS):
         node = chosen[place]
         if place not in moves and not node.ready:
             return f"{place} is on {_called(node, found)}, which cannot run tasks"
@@ -165,7 +212,9 @@ def _of_empty_start(place: str, new: SwarmNode, found: Sequence[SwarmNode]) -> s
     text = f"{BROKERS[place]} will start without data on {_called(new, found)} and join the other brokers"
     if place != MASTER:
         return text
-    return f"{text}; unless it is replicated, Redis also moves, and has no data until you run `make restore`"
+    return (
+        f"{text}; unless it is replicated, Redis also moves, and has no data until you run `fogactors deploy restore`"
+    )
 
 
 def _remedy(place: str, node: SwarmNode, found: Sequence[SwarmNode]) -> str:
@@ -212,31 +261,32 @@ def _free(place: str, found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode
     if not free:
         kind = "manager" if manager else "worker"
         text = f"cannot assign {place}: the swarm has no unassigned {kind}"
-        raise ConfigError(f"{text}; add a node to the swarm, or specify one, e.g. --{place} {_word(found[0], found)}")
+        fix = "add one, or promote a worker with `docker node promote`" if manager else "add one"
+        raise ConfigError(f"{text}; {fix}, or run `fogactors deploy label --{place} {_word(found[0], found)}`")
     return next((node for node in free if node.ready), free[0])
 
 
-def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]) -> list[Change]:
+def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]) -> list[LabelChange]:
     node = chosen[place]
     wanted = PLACEMENTS[place]
-    changes: list[Change] = []
+    changes: list[LabelChange] = []
     for other in found:
         # Nodes without a placement keep their `fog` label, because the operator may have added them to a tier.
         if other.id != node.id and place in other.labels:
             gone = tuple(key for key in wanted if key in other.labels and not _held(key, other, chosen))
-            changes.append(Change(_called(other, found), other.id, place, {}, gone))
+            changes.append(LabelChange(_called(other, found), other.id, place, {}, gone))
     add = {key: value for key, value in wanted.items() if node.labels.get(key) != value}
     if not add:
         return changes
-    return [*changes, Change(_called(node, found), node.id, place, add)]
+    return [*changes, LabelChange(_called(node, found), node.id, place, add)]
 
 
 def _held(key: str, node: SwarmNode, chosen: Mapping[str, SwarmNode]) -> bool:
     return any(host.id == node.id and key in PLACEMENTS[place] for place, host in chosen.items())
 
 
-def apply_labels(docker: Docker, changes: Sequence[Change]) -> None:
-    """Change the labels in the swarm. Raises `DockerFailed`."""
+def apply_labels(docker: Docker, changes: Sequence[LabelChange]) -> None:
+    """LabelChange the labels in the swarm. Raises `DockerFailed`."""
     for change in changes:
         words = [word for key, value in change.add.items() for word in ("--label-add", f"{key}={value}")]
         words += [word for key in change.remove for word in ("--label-rm", key)]

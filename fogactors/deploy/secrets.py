@@ -1,4 +1,4 @@
-"""Create the stack's Docker secrets from `.env` and `certs/`, and remove old versions.
+"""Create the stack's Docker secrets and configs, and remove old versions.
 
 Secrets and configs are immutable, so new content gets a new name of the form `fog_<key>_<8 hex digits>`. The new name
 causes Docker to update the services that use it.
@@ -9,16 +9,18 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
+from fogactors.deploy.certs import PREVIOUS_CA, PREVIOUS_LINK
+from fogactors.deploy.docker import NAMESPACE, Docker, DockerFailed
+from fogactors.deploy.env import COOKIE, PASSWORDS, PEER_PASSWORD, generated
+from fogactors.deploy.stack import PAYLOADS_URL
 from fogactors.errors import ConfigError
-from swarm.certs import PREVIOUS_CA, PREVIOUS_LINK
-from swarm.docker import NAMESPACE, Docker, DockerFailed
-from swarm.env import COOKIE, PASSWORDS, PEER_PASSWORD, generated
-from swarm.stack import PAYLOADS_URL
+
+Kind = Literal["secret", "config"]
 
 CERTIFICATES: Final[Mapping[str, str]] = {"tls_ca": "ca.crt", "tls_cert": "server.crt", "tls_key": "server.key"}
 """The file in `certs/` for each secret key."""
@@ -33,9 +35,10 @@ _KINDS: Final = {"secret": "Secrets", "config": "Configs"}
 
 
 @dataclass(frozen=True, slots=True)
-class Secret:
-    """A Docker secret. `key` is its filename in `/run/secrets`, and `name` is its name in Docker."""
+class VersionedFile:
+    """A Docker secret or config. `key` is its name in the stack files, and `name` is its name in Docker."""
 
+    kind: Kind
     key: str
     name: str
     content: bytes = field(repr=False)
@@ -46,26 +49,28 @@ def variable(key: str) -> str:
     return f"FOG_SECRET_{key.upper()}"
 
 
-def of_values(stack: str, values: Mapping[str, str]) -> list[Secret]:
+def of_values(stack: str, values: Mapping[str, str]) -> list[VersionedFile]:
     """Return a secret for each password. Raises `ConfigError` when one is missing."""
     lacking = [name for name in PASSWORDS if not values.get(name)]
     if lacking:
-        raise ConfigError(f"missing passwords: {', '.join(lacking)}; run `make secrets` to add them to .env")
+        raise ConfigError(
+            f"missing passwords: {', '.join(lacking)}; run `fogactors deploy secrets` to add them to .env"
+        )
     keys = (*PASSWORDS.items(), (PEER_PASSWORD, PEER_ACCEPTED))
-    return [_secret(stack, key, values[name].encode(), values) for name, key in keys]
+    return [versioned("secret", stack, key, values[name].encode(), values) for name, key in keys]
 
 
-def of_hashes(stack: str, values: Mapping[str, str]) -> list[Secret]:
+def of_hashes(stack: str, values: Mapping[str, str]) -> list[VersionedFile]:
     """Return a `<key>_sha256` secret for each password. Redis needs only the hashes of its users' passwords."""
     return [
-        _secret(stack, f"{key}_sha256", hashlib.sha256(values[name].encode()).hexdigest().encode(), values)
+        versioned("secret", stack, f"{key}_sha256", hashlib.sha256(values[name].encode()).hexdigest().encode(), values)
         for name, key in PASSWORDS.items()
     ]
 
 
-def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret]:
+def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[VersionedFile]:
     """Return secrets for the CA certificate, server certificate and key. Raises `ConfigError` if a file is missing."""
-    found: list[Secret] = []
+    found: list[VersionedFile] = []
     for key, file in CERTIFICATES.items():
         try:
             content = (folder / file).read_bytes()
@@ -73,36 +78,46 @@ def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret
                 content += (folder / _PREVIOUS[key]).read_bytes()
         except OSError as error:
             reason = error.strerror or str(error)
-            raise ConfigError(f"{folder / file}: {reason}; run `make certs` to create it") from None
-        found.append(_secret(stack, key, content, values))
+            raise ConfigError(f"{folder / file}: {reason}; run `fogactors deploy certs` to create it") from None
+        found.append(versioned("secret", stack, key, content, values))
     return found
 
 
-def of_payloads(stack: str, values: Mapping[str, str]) -> list[Secret]:
+def of_payloads(stack: str, values: Mapping[str, str]) -> list[VersionedFile]:
     """Return the secret with the URL of the object store, if there is one. Raises `ConfigError` if it is invalid."""
     url = values.get(PAYLOADS_URL)
     if not url:
         return []
     if not url.startswith(("s3://", "gs://", "az://")):
         raise ConfigError(f"{PAYLOADS_URL}: expected an s3://, gs:// or az:// URL; the containers share no folder")
-    return [_secret(stack, "payloads_url", url.encode(), values)]
+    return [versioned("secret", stack, "payloads_url", url.encode(), values)]
 
 
-def _secret(stack: str, key: str, content: bytes, values: Mapping[str, str]) -> Secret:
+def versioned(kind: Kind, stack: str, key: str, content: bytes, values: Mapping[str, str]) -> VersionedFile:
+    """Return a secret or config whose name depends on its content."""
     # Use an HMAC keyed with the cookie. With a plain hash, anyone who sees the names could guess passwords offline.
     digest = hmac.new(values[COOKIE].encode(), key.encode() + b"\0" + content, hashlib.sha256).hexdigest()
-    return Secret(key, f"{stack}_{key}_{digest[:8]}", content)
+    return VersionedFile(kind, key, f"{stack}_{key}_{digest[:8]}", content)
 
 
-def create(docker: Docker, wanted: Iterable[Secret]) -> list[str]:
-    """Create the secrets that do not exist yet, and return their names. Raises `DockerFailed`."""
-    existing = docker.names("secret")
+def create(docker: Docker, stack: str, wanted: Iterable[VersionedFile]) -> list[str]:
+    """Create the secrets and configs that do not exist yet, and return their names. Raises `DockerFailed`."""
+    existing = {*docker.names("secret"), *docker.names("config")}
     created: list[str] = []
-    for secret in wanted:
-        if secret.name not in existing:
-            docker.run("secret", "create", "--label", f"fog.key={secret.key}", secret.name, "-", stdin=secret.content)
-            created.append(secret.name)
+    for file in wanted:
+        if file.name not in existing and file.name not in created:
+            docker.run(
+                file.kind, "create", "--label", _label(file.kind, stack, file.key), file.name, "-", stdin=file.content
+            )
+            created.append(file.name)
     return created
+
+
+def _label(kind: str, stack: str, key: str = "") -> str:
+    """Return the label of our objects. Secrets lack the stack's label, so that they remain when it is removed."""
+    if kind == "config":
+        return f"{NAMESPACE}={stack}"
+    return f"fog.key={key}" if key else "fog.key"
 
 
 def missing(
@@ -129,7 +144,7 @@ def missing(
         if other is not None:
             raise ConfigError(
                 f"{name} is missing, but the swarm already has the secret {other}; use the .env file that it was "
-                f"created from, or replace it with `make secrets ARGS='--renew {name}'`"
+                f"created from, or replace it with `fogactors deploy secrets --renew {name}`"
             )
     return generated([name for name in PASSWORDS if name in renew or name in lacking])
 
@@ -146,10 +161,10 @@ def in_use(services: Iterable[Mapping[str, Any]], key: str) -> Iterator[str]:
 # -- old versions
 
 
-def prune(docker: Docker, stack: str) -> tuple[list[str], list[str]]:
+def prune(docker: Docker, stack: str, kept: Collection[str]) -> tuple[list[str], list[str]]:
     """Remove the stack's superseded secrets and configs once the new versions are in use.
 
-    Without this, the swarm would keep every old password forever.
+    Without this, the swarm would keep every old password forever. `kept` lists the names that a rollback needs.
 
     Returns:
         The names of the removed objects, and an error message for each object that could not be removed.
@@ -161,9 +176,10 @@ def prune(docker: Docker, stack: str) -> tuple[list[str], list[str]]:
     removed: list[str] = []
     problems: list[str] = []
     for kind in _KINDS:
-        label = "fog.key" if kind == "secret" else f"{NAMESPACE}={stack}"
-        existing = docker.inspect(kind, *sorted(docker.names(kind, "--filter", f"label={label}")))
+        existing = docker.inspect(kind, *sorted(docker.names(kind, "--filter", f"label={_label(kind, stack)}")))
         for name in superseded(kind, stack, existing, services):
+            if name in kept:
+                continue
             try:
                 docker.run(kind, "rm", name)
             except DockerFailed as error:
@@ -186,11 +202,11 @@ def superseded(
     for item in existing:
         name: str = item["Spec"]["Name"]
         labels: dict[str, str] = item["Spec"].get("Labels") or {}
-        versioned = _VERSIONED.fullmatch(name)
+        parts = _VERSIONED.fullmatch(name)
         # The `fog.key` label does not identify the stack that a secret belongs to, so check the name as well.
-        ours = versioned is not None and (kind == "config" or versioned[1] == f"{stack}_{labels.get('fog.key')}")
-        if versioned and ours and name not in used:
-            unused.setdefault(versioned[1], []).append((item["CreatedAt"], name))
+        ours = parts is not None and (kind == "config" or parts[1] == f"{stack}_{labels.get('fog.key')}")
+        if parts and ours and name not in used:
+            unused.setdefault(parts[1], []).append((item["CreatedAt"], name))
     return [name for versions in unused.values() for _, name in sorted(versions)[:-1]]
 
 

@@ -1,7 +1,6 @@
 """Print the host information that Docker does not report, as one line of JSON: `python host_info.py PORT...`.
 
-This script runs as a job in the fogactors image, which does not include the `swarm` package, so it uses only the
-standard library.
+This script runs as a job in the fogactors image, which may be of another version, so it uses only the standard library.
 """
 
 from __future__ import annotations

@@ -9,16 +9,17 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from fogactors.deploy.dotenv import EnvAssignment, parse
 from fogactors.errors import ConfigError
-from swarm.dotenv import Assignment, parse
 
 COOKIE: Final = "RABBITMQ_ERLANG_COOKIE"
 PEER_PASSWORD: Final = "FOG_REDIS_PEER_PASS"  # noqa: S105 - the name of a variable
 PREFIX: Final = "FOG_"
+BASE_IMAGES: Final = ("BASE_PYTHON", "BASE_REDIS", "BASE_RABBITMQ")
 
 PASSWORDS: Final[Mapping[str, str]] = {
     "REDIS_PASS": "redis_password",
@@ -62,17 +63,26 @@ _PLACEHOLDER: Final = re.compile(
 _BITS: Final = 192
 
 
-def read_env(path: Path, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
+def _is_ours(name: str) -> bool:
+    return name in PASSWORDS or name in LOGINS or name in BASE_IMAGES or name.startswith(PREFIX)
+
+
+def read_env(
+    path: Path, environment: Mapping[str, str] = os.environ, *, complete: Callable[[str], bool] = _is_ours
+) -> dict[str, str]:
     """Return the variables in the file as Docker Compose would read them, or an empty dict if the file does not exist.
 
+    Args:
+        complete: Selects the variables that the caller uses. The default selects those of the stack.
+
     Raises:
-        ConfigError: The file is invalid, or one of the stack's variables refers to an unset variable. Compose would
+        ConfigError: The file is invalid, or one of the selected variables refers to an unset variable. Compose would
             substitute an empty string, which would silently truncate a password that contains `$`. The message includes
             the file and line but never a value.
     """
     found: dict[str, str] = {}
     for assignment in _assignments(path, _text(path), environment):
-        if not assignment.is_complete and _is_ours(assignment.name):
+        if not assignment.is_complete and complete(assignment.name):
             raise ConfigError(
                 f"{path}: line {assignment.line}: {assignment.name}: the value refers to a variable that is not set; "
                 "set it, or write $$ for a literal dollar sign"
@@ -92,15 +102,11 @@ def _text(path: Path) -> str:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
 
 
-def _assignments(path: Path, text: str, environment: Mapping[str, str] = os.environ) -> list[Assignment]:
+def _assignments(path: Path, text: str, environment: Mapping[str, str] = os.environ) -> list[EnvAssignment]:
     try:
         return list(parse(text, environment))
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
-
-
-def _is_ours(name: str) -> bool:
-    return name in PASSWORDS or name in LOGINS or name.startswith(PREFIX)
 
 
 def values_of(file: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
@@ -114,8 +120,9 @@ def values_of(file: Mapping[str, str], environment: Mapping[str, str]) -> dict[s
     ours = {name: value for name, value in environment.items() if _is_ours(name)}
     # Keep an empty password so that `deploy` rejects it. Replacing it would hide a mistake.
     given = {name: value for name, value in {**file, **ours}.items() if value or name in PASSWORDS}
-    # The executor image has a separate version, so that deploying new task code does not restart the brokers.
-    values = {**LOGINS, "FOG_TASKS_VERSION": given.get("FOG_VERSION", "latest"), **given}
+    values = {**LOGINS, **given}
+    if "FOG_REGISTRY" in values:
+        values["FOG_REGISTRY"] = values["FOG_REGISTRY"].rstrip("/") + "/"
     for name in PASSWORDS:
         value = values.get(name, "")
         if value.startswith("# "):
@@ -146,7 +153,7 @@ def check_passwords(values: Mapping[str, str]) -> None:
     if names := placeholders(values):
         renew = " ".join(f"--renew {name}" for name in names)
         raise ConfigError(
-            f"{', '.join(names)}: empty or a placeholder; generate strong passwords with `make secrets ARGS='{renew}'`"
+            f"{', '.join(names)}: empty or a placeholder; generate strong ones with `fogactors deploy secrets {renew}`"
         )
 
 
@@ -164,7 +171,7 @@ def warnings(values: Mapping[str, str]) -> list[str]:
             problem = "is a placeholder"
         else:
             problem = f"has fewer than {_SHORTEST} characters"
-        found.append(f"{name} {problem}; generate a strong password with `make secrets ARGS='--renew {name}'`")
+        found.append(f"{name} {problem}; generate a strong one with `fogactors deploy secrets --renew {name}`")
     return found
 
 
@@ -198,7 +205,7 @@ def add_values(path: Path, values: Mapping[str, str]) -> Path | None:
         return None
     target = path.resolve()  # Preserve a symlink, and write the backup next to its target.
     old = _text(target)
-    text = old or "# Usernames and passwords for the stack. Keep this file secret. See docs/reference/swarm.md.\n"
+    text = old or "# The passwords and variables for `fogactors deploy`. Keep this file secret, and back it up.\n"
     present = [assignment for assignment in _assignments(path, old) if assignment.name in values]
     for assignment in reversed(present):
         text = f"{text[: assignment.start]}{assignment.name}={values[assignment.name]}{text[assignment.end :]}"

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import IO, Any, Final
 
+from fogactors.deploy.docker import Docker, DockerFailed
+from fogactors.deploy.stack import MEMBERS, SINGLE
 from fogactors.errors import ConfigError
-from swarm.docker import Docker, DockerFailed
-from swarm.stack import MEMBERS, SINGLE
 
 _BROKER: Final = 'HOME="${FOGACTORS_CLUSTER__DATA_DIR:-$HOME}" exec "$@"'
 """Runs a RabbitMQ tool with `HOME` set to the directory where the sentinel saved the Erlang cookie."""
@@ -60,7 +60,7 @@ class BrokerView:
 
 
 @dataclass(frozen=True, slots=True)
-class Replication:
+class RedisGroup:
     """The state of the replicated Redis as one member reports it.
 
     Args:
@@ -80,6 +80,15 @@ class Replication:
 def container_of(docker: Docker, stack: str, services: Iterable[str]) -> str:
     """Return the container ID for the first of `services` that is running on this host. Raises like `local_service`."""
     return local_service(docker, stack, services)[1]
+
+
+def has_local(docker: Docker, stack: str, services: Iterable[str]) -> bool:
+    """Return whether any of the services has a container on this host, through which they can be queried."""
+    try:
+        local_service(docker, stack, services)
+    except ConfigError:
+        return False
+    return True
 
 
 def local_redis(docker: Docker, stack: str) -> tuple[str, str]:
@@ -125,10 +134,10 @@ def redis_info(docker: Docker, container: str) -> dict[str, str]:
     return dict(line.strip().split(":", 1) for line in lines if ":" in line)
 
 
-def replication(docker: Docker, stack: str) -> Replication:
+def replication(docker: Docker, stack: str) -> RedisGroup:
     """Query the replicated Redis through the member on this host. Raises `ConfigError` or `DockerFailed`."""
     found = read_json(docker.run("exec", container_of(docker, stack, MEMBERS), "member.py", "status"))
-    return Replication(**{field.name: found[field.name] for field in fields(Replication)})
+    return RedisGroup(**{field.name: found[field.name] for field in fields(RedisGroup)})
 
 
 def broker_view(docker: Docker, container: str, size: int, *, node: str | None = None) -> BrokerView:

@@ -7,6 +7,7 @@ alternative, because only the client supports contexts, registry logins and `doc
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import subprocess
@@ -23,12 +24,32 @@ NAMESPACE: Final = "com.docker.stack.namespace"
 _CALL_S: Final = 60.0
 """The default timeout for a Docker command. It is long enough for any simple query, even on a slow machine."""
 _SHOWN: Final = 300
-_RESTARTS: Final = ("Image", "Args", "Env", "Configs", "Secrets")
+_STDERR: Final = 2
+_EXITED: Final = ("failed", "rejected", "complete")
+_NO_ERROR: Final = "its container exited or did not become healthy"
+_RESTARTS: Final = ("Image", "Args", "Env", "Configs", "Secrets", "Labels")
 """The fields of a container spec that cause Docker to replace the task when they change."""
 
 
+Progress = Callable[[str], None]
+"""A function that shows a progress message."""
+
+
 class DockerFailed(FogError):
-    """An error from the Docker client."""
+    """An error from the Docker client. `output` is the client's complete error output, if it has exited."""
+
+    def __init__(self, message: str, output: str = "") -> None:
+        super().__init__(message)
+        self.output = output
+
+
+class StartFailed(DockerFailed):
+    """An error that means that a service's containers exit, or fail their health check."""
+
+    def __init__(self, service: str, task: FailedTask | None) -> None:
+        super().__init__(f"{service} did not start: {task.error if task else 'Docker stopped its update'}")
+        self.service = service
+        self.task = task
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,19 +74,27 @@ class Docker:
         extra: Mapping[str, str] | None = None,
         timeout: float = _CALL_S,
         output_codes: Collection[int] = (),
+        shows_output: bool = False,
+        merges_errors: bool = False,
     ) -> str:
         """Run the client and return its output, or write the output to the file `stdout`.
 
         `extra` contains additional environment variables. Error messages never include `stdin` or `extra`.
-        The exit codes in `output_codes` count as success if there is any output.
+        The exit codes in `output_codes` count as success if there is any output. If `shows_output` is true, all output
+        goes to this process's standard error. If `merges_errors` is true, the result includes the error output.
         """
         shown = f"docker {' '.join(words[:3])}"
+        output = subprocess.PIPE if stdout is None else stdout
+        errors = subprocess.STDOUT if merges_errors else subprocess.PIPE
+        if shows_output:
+            output = _STDERR
+            errors = _STDERR
         try:
             process = subprocess.Popen(  # noqa: S603 - this package builds the arguments
                 [self.program, *words],
                 stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin or subprocess.DEVNULL,
-                stdout=subprocess.PIPE if stdout is None else stdout,
-                stderr=subprocess.PIPE,
+                stdout=output,
+                stderr=errors,
                 env={**self.environment, **(extra or {})},
                 start_new_session=True,  # This allows killing the client together with its child processes.
             )
@@ -85,8 +114,10 @@ class Docker:
         if process.returncode != 0 and not (out and process.returncode in output_codes):
             # The last line contains the error. Earlier lines are progress output.
             lines = [line.strip() for line in (err or b"").decode(errors="replace").splitlines() if line.strip()]
+            if shows_output:
+                raise DockerFailed(f"docker {words[0]} exited with code {process.returncode}; see its output above")
             reason = (lines[-1] if lines else "no error output")[:_SHOWN]
-            raise DockerFailed(f"{shown} exited with code {process.returncode}: {reason}")
+            raise DockerFailed(f"{shown} exited with code {process.returncode}: {reason}", "\n".join(lines))
         return (out or b"").decode(errors="replace")
 
     def inspect(self, kind: str, *names: str) -> list[dict[str, Any]]:
@@ -111,6 +142,15 @@ class Docker:
                 return process.wait()
         except OSError as error:
             raise DockerFailed(f"cannot run {self.program}: {error.strerror}") from None
+
+    def logs(self, source: str, lines: int) -> str:
+        """Return the last lines that a service or a task has written to its standard output and standard error."""
+        return self.run("service", "logs", "--raw", "--tail", str(lines), source, merges_errors=True)
+
+    def has_routing_mesh(self) -> bool:
+        """Return whether the swarm has an ingress network, which can have any name."""
+        networks = self.run("network", "ls", "--quiet", "--filter", "scope=swarm").split()
+        return any(network.get("Ingress") for network in self.inspect("network", *networks))
 
     def names(self, kind: str, *words: str) -> frozenset[str]:
         """Return the names of all objects of a kind, such as `secret`."""
@@ -182,6 +222,14 @@ def _node(found: Mapping[str, Any]) -> SwarmNode:
 
 
 @dataclass(frozen=True, slots=True)
+class FailedTask:
+    """A task whose container could not be created, has exited, or was stopped because it was unhealthy."""
+
+    id: str
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
 class ServiceState:
     """The state of a service in the stack.
 
@@ -189,7 +237,8 @@ class ServiceState:
         running: The number of tasks that run with the current service spec. During an update, old tasks do not count.
         update: The state of the last update as Docker reports it, such as `updating`, `completed`, `paused` or
             `rollback_completed`. It is empty if the service was never updated.
-        problem: The error of the most recently failed task, if the service is missing tasks.
+        problem: The reason why tasks are missing, if a task with the current spec has failed or cannot be scheduled.
+        failures: The tasks that have failed, oldest first, including those of an update that Docker has rolled back.
     """
 
     name: str
@@ -199,15 +248,11 @@ class ServiceState:
     update: str = ""
     hosts: tuple[str, ...] = ()
     problem: str = ""
+    failures: tuple[FailedTask, ...] = ()
 
     @property
     def is_converged(self) -> bool:
         return self.running == self.wanted and self.update in ("", "completed")
-
-    @property
-    def failed(self) -> bool:
-        """Return whether Docker has paused or rolled back the update, in which case waiting is pointless."""
-        return self.update == "paused" or self.update.startswith("rollback")
 
     @property
     def lacks_host(self) -> bool:
@@ -219,9 +264,20 @@ class ServiceState:
         return ", ".join(part for part in (f"{self.name} {self.running}/{self.wanted}", update, self.problem) if part)
 
 
+def has_failed(update: str) -> bool:
+    """Return whether the state of an update means that Docker has paused it or rolled it back."""
+    return update == "paused" or update.startswith("rollback")
+
+
 def service_names(docker: Docker, stack: str) -> list[str]:
     """Return the names of the stack's services, including the stack prefix. Raises `DockerFailed`."""
     return sorted(docker.names("service", "--filter", f"label={NAMESPACE}={stack}"))
+
+
+def deployed_services(docker: Docker, stack: str) -> dict[str, dict[str, Any]]:
+    """Return the output of `docker inspect` for each service, by its name in the stack. Raises `DockerFailed`."""
+    services = docker.inspect("service", *service_names(docker, stack))
+    return {service["Spec"]["Name"].removeprefix(f"{stack}_"): service for service in services}
 
 
 def service_states(docker: Docker, stack: str) -> list[ServiceState]:
@@ -242,18 +298,27 @@ def _state(
     stack: str, service: Mapping[str, Any], tasks: Sequence[Mapping[str, Any]], hosts: Mapping[str, str]
 ) -> ServiceState:
     template = service["Spec"]["TaskTemplate"]
+    # A service that Docker does not restart after success, such as a database migration, is up once it has finished.
+    is_job = _part(template, "RestartPolicy").get("Condition", "any") != "any"
+    finished = [task for task in tasks if is_job and task["Status"]["State"] == "complete"]
     running = [task for task in tasks if task["Status"]["State"] == "running" and task["DesiredState"] == "running"]
-    current = [task for task in running if _is_current(task["Spec"], template)]
+    current = [task for task in (*running, *finished) if _is_current(task["Spec"], template)]
     wanted = replicas_of(service)
-    failures = [(task["Status"]["Timestamp"], task["Status"]["Err"]) for task in tasks if task["Status"].get("Err")]
+    if wanted is None:  # Docker creates one task on each eligible host that is up.
+        wanted = max(1, len({task.get("NodeID") for task in tasks if task["DesiredState"] != "shutdown"}))
+    in_order = sorted(tasks, key=lambda task: task["Status"]["Timestamp"])
+    problems = [task["Status"].get("Err") for task in in_order if _is_current(task["Spec"], template)]
+    # A container that is stopped for being unhealthy can exit with code 0.
+    failed = [task for task in in_order if task["Status"]["State"] in _EXITED and task not in finished]
     return ServiceState(
         name=service["Spec"]["Name"].removeprefix(f"{stack}_"),
         wanted=wanted,
-        running=len(current),
+        running=min(len(current), wanted) if is_job else len(current),
         image=template["ContainerSpec"]["Image"].partition("@")[0],
         update=_part(service, "UpdateStatus").get("State", ""),
         hosts=tuple(sorted(hosts.get(task.get("NodeID", ""), "?") for task in running)),
-        problem=max(failures)[1] if failures and len(current) < wanted else "",
+        problem=next(filter(None, reversed(problems)), "") if len(current) < wanted else "",
+        failures=tuple(FailedTask(task["ID"], task["Status"].get("Err") or _NO_ERROR) for task in failed),
     )
 
 
@@ -264,8 +329,10 @@ def _is_current(spec: Mapping[str, Any], template: Mapping[str, Any]) -> bool:
     return same and spec.get("ForceUpdate", 0) == template.get("ForceUpdate", 0)
 
 
-def replicas_of(service: Mapping[str, Any]) -> int:
-    """Return how many tasks an inspected service should have."""
+def replicas_of(service: Mapping[str, Any]) -> int | None:
+    """Return the replica count of an inspected service, or `None` if it runs on every eligible host."""
+    if "Global" in _part(service, "Spec", "Mode"):
+        return None
     return int(_part(service, "Spec", "Mode", "Replicated").get("Replicas", 1))
 
 
@@ -274,7 +341,10 @@ def wait_converged(
     stack: str,
     names: Collection[str],
     timeout: float,
-    report: Callable[[str], None] = lambda _: None,
+    report: Progress = lambda _: None,
+    *,
+    crashes: float = math.inf,
+    earlier: Collection[FailedTask] = (),
 ) -> list[ServiceState]:
     """Wait until all tasks of the given services are running, and return the states of those services.
 
@@ -282,9 +352,12 @@ def wait_converged(
         names: The service names, without the stack prefix.
         timeout: The maximum time to wait, in seconds.
         report: A function that is called with a progress message whenever the list of missing tasks changes.
+        crashes: The number of failed tasks after which a service counts as unable to start.
+        earlier: The tasks that had failed before the deployment, which do not count.
 
     Raises:
-        DockerFailed: Tasks are still missing after the timeout, or Docker paused or rolled back an update.
+        StartFailed: Tasks keep failing, or Docker has paused or rolled back an update.
+        DockerFailed: Tasks are still missing after the timeout.
     """
     deadline = time.monotonic() + timeout
     reported = ""
@@ -299,10 +372,12 @@ def wait_converged(
         if not lacking:
             return states
         text = "; ".join(lacking)
-        if any(state.failed for state in states):
-            raise DockerFailed(f"an update failed: {text}; run `docker service ps` for details")
+        for state in states:
+            failures = [task for task in state.failures if task not in earlier]
+            if has_failed(state.update) or len(failures) >= crashes:
+                raise StartFailed(state.name, failures[-1] if failures else None)
         if time.monotonic() >= deadline:
-            raise DockerFailed(f"services not ready after {timeout:g} s: {text}; run `docker service ps` for details")
+            raise DockerFailed(f"services not ready after {timeout:g} s: {text}")
         if text != reported:
             report(f"waiting for {text}")
             reported = text

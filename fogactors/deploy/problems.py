@@ -1,20 +1,20 @@
-"""Collect the problems that `make status` reports: those of `fogactors status`, and those that only Docker detects."""
+"""Collect the problems of a stack: those of `fogactors status`, and those that only Docker detects."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
 
-from fogactors.cli.status import EXIT_PROBLEM
+from fogactors.deploy.docker import Docker, DockerFailed, ServiceState
+from fogactors.deploy.inside import container_of, read_json
+from fogactors.deploy.labels import BROKERS
 from fogactors.errors import ConfigError
 from fogactors.ops.problems import Problem
-from swarm.docker import Docker, DockerFailed, ServiceState
-from swarm.inside import container_of, read_json
-from swarm.labels import BROKERS
 
 _WITH_OPERATOR: Final = (*BROKERS.values(), "console")
 """The services whose containers have the operator's password. Every manager runs at least one of them."""
 _STATUS_S: Final = 120.0
+_EXIT_PROBLEM: Final = 1
 
 
 def service_problems(states: Iterable[ServiceState]) -> list[Problem]:
@@ -24,7 +24,7 @@ def service_problems(states: Iterable[ServiceState]) -> list[Problem]:
             "service_down",
             f"a Docker service is not up: {state}",
             "Swarm is starting or updating its containers, or cannot run them.",
-            "make doctor" if state.lacks_host else f'make logs ARGS="{state.name} --since 10m"',
+            "fogactors deploy doctor" if state.lacks_host else f"fogactors deploy logs {state.name} --since 10m",
         )
         for state in states
         if not state.is_converged
@@ -36,13 +36,13 @@ def reported_problems(docker: Docker, stack: str) -> list[Problem]:
     try:
         container = container_of(docker, stack, _WITH_OPERATOR)
         command = ("exec", "--env", "FOGACTORS_NODE__USER=operator", container, "fogactors", "status", "--json")
-        found = read_json(docker.run(*command, timeout=_STATUS_S, output_codes=[EXIT_PROBLEM]))
+        found = read_json(docker.run(*command, timeout=_STATUS_S, output_codes=[_EXIT_PROBLEM]))
     except (ConfigError, DockerFailed) as error:
         unavailable = Problem(
             "status_unavailable",
             f"cannot run `fogactors status`: {error}",
             "The state of the brokers, the store and the queues is unknown.",
-            "make status    (on another manager; if a certificate has expired, run `make certs` and `make up`)",
+            "fogactors deploy status    (on another manager; or, if a certificate has expired, renew it)",
         )
         return [unavailable]
     return [Problem.from_json(problem) for problem in found["problems"]]

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.docker import Docker, DockerFailed
+from fogactors.deploy.docker import Docker, DockerFailed
 
 _ASK_S: Final = 120.0
 """The timeout for the job. It is long because a host may have to pull the image first."""
@@ -48,6 +48,7 @@ def ask_hosts(
     """
     name = f"fog-doctor-{secrets.token_hex(4)}"
     mode = ("--detach", "--quiet", "--mode", "global-job", "--restart-condition", "none", "--network", "host")
+    image_options = ("--with-registry-auth", "--no-resolve-image", "--no-healthcheck")
     program = ("--env", "FOG_HOST={{.Node.Hostname}}", "--entrypoint", "python")
     words = (
         "service",
@@ -56,7 +57,7 @@ def ask_hosts(
         name,
         *mode,
         *program,
-        "--no-healthcheck",
+        *image_options,
         image,
         "-c",
         _PROGRAM.read_text(),

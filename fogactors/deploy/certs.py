@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from fogactors.deploy.stack import MEMBERS
 from fogactors.errors import ConfigError, FogError
-from swarm.stack import MEMBERS
 
 NAMES: Final = ("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", *MEMBERS, "localhost", "127.0.0.1")
 """The hostnames that appear in server URLs. Clients verify them against the certificate."""
@@ -134,7 +134,7 @@ def _link_to_previous_ca(work: Path, folder: Path) -> list[str]:
     if (folder / PREVIOUS_CA).exists():
         raise ConfigError(
             f"{folder / PREVIOUS_CA} exists, so the last replacement of the CA is unfinished; give ca.crt to all "
-            f"clients, then run `rm {folder}/previous-*` and `make update`"
+            f"clients, then run `rm {folder}/previous-*` and `fogactors deploy up`"
         )
     shutil.copy(folder / "ca.crt", work / PREVIOUS_CA)
     _private_file(work / "previous-ca.key").write_bytes((folder / "ca.key").read_bytes())
@@ -155,7 +155,7 @@ def require_unexpired(folder: Path) -> None:
     """Raise `ConfigError` if a certificate has expired. A deployment would close the connections that still work."""
     for file in ("ca.crt", "server.crt"):
         if not _lasts(folder, file, 0):
-            raise ConfigError(f"{folder / file} expired on {_expiry(folder, file)}; run `make certs` first")
+            raise ConfigError(f"{folder / file} expired on {_expiry(folder, file)}; run `fogactors deploy certs` first")
 
 
 def require_names(folder: Path, names: Iterable[str]) -> None:
@@ -163,7 +163,7 @@ def require_names(folder: Path, names: Iterable[str]) -> None:
     valid = _names(folder)
     if lacking := [name for name in names if name not in valid]:
         raise ConfigError(
-            f"{folder / 'server.crt'} is not valid for {', '.join(lacking)}; run `make certs` to renew it"
+            f"{folder / 'server.crt'} is not valid for {', '.join(lacking)}; run `fogactors deploy certs` to renew it"
         )
 
 
@@ -196,7 +196,7 @@ def _reject_expiring_ca(folder: Path) -> None:
     if (folder / "ca.crt").exists() and not _lasts(folder, "ca.crt", _RENEW_DAYS):
         raise ConfigError(
             f"{folder / 'ca.crt'} is valid only until {_expiry(folder, 'ca.crt')}; replace it with "
-            "`make certs ARGS=--renew-ca`, as described in docs/howto/renew-certificates.md"
+            "`fogactors deploy certs --renew-ca`, as described in docs/howto/renew-certificates.md"
         )
 
 

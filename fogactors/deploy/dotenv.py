@@ -27,7 +27,7 @@ _BRACED: Final = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-+?])(.*))?")
 
 
 @dataclass(frozen=True, slots=True)
-class Assignment:
+class EnvAssignment:
     """A `NAME=value` assignment in a `.env` file.
 
     Args:
@@ -46,7 +46,7 @@ class Assignment:
     end: int
 
 
-def parse(text: str, environment: Mapping[str, str]) -> Iterator[Assignment]:
+def parse(text: str, environment: Mapping[str, str]) -> Iterator[EnvAssignment]:
     """Yield the assignments in file order. If a name is assigned more than once, the last value wins.
 
     Args:
@@ -80,8 +80,19 @@ def parse(text: str, environment: Mapping[str, str]) -> Iterator[Assignment]:
             raise ValueError(f"line {line}: {name}: {error}") from None
         if value is not None:
             values[name] = value
-        yield Assignment(name, value, not unset, line, start, end)
+        yield EnvAssignment(name, value, not unset, line, start, end)
         at = end
+
+
+def expand(text: str, variables: Mapping[str, str]) -> str:
+    """Expand the variables in a value of a Compose file. Raises `ValueError` if one is unset and has no default."""
+    if "$" not in text:
+        return text
+    unset: list[str] = []
+    expanded = _expanded(text, variables, unset)
+    if unset:
+        raise ValueError(f"{unset[0]} is not set")
+    return expanded
 
 
 def _end(pattern: re.Pattern[str], text: str, at: int) -> int:

@@ -1,0 +1,1 @@
+"""`fogactors deploy`: run an application on Docker Swarm. `fogactors.deploy` implements the commands."""

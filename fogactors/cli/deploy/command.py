@@ -1,0 +1,24 @@
+"""The `fogactors deploy` command group."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import typer
+
+from fogactors.cli.deploy.backups import backup, restore
+from fogactors.cli.deploy.init import init
+from fogactors.cli.deploy.monitor import logs, rabbitmq, redis, status
+from fogactors.cli.deploy.prepare import build, certs, doctor, label, path, secrets
+from fogactors.cli.deploy.releases import down, rollback, scale, up
+
+_PANELS: Final = {
+    "Deploy": (init, up, rollback, scale, down),
+    "Operate": (status, logs, rabbitmq, redis, backup, restore),
+    "Prepare separately": (build, secrets, certs, label, doctor, path),
+}
+
+deploy = typer.Typer(help="Deploy your application to Docker Swarm, and manage it there.", no_args_is_help=True)
+for panel, commands in _PANELS.items():
+    for command in commands:
+        deploy.command(rich_help_panel=panel)(command)

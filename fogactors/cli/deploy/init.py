@@ -1,0 +1,119 @@
+"""`fogactors deploy init`, which imports the application to find out what its deployment needs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from fogactors.cli.application import find_service
+from fogactors.cli.celery import TARGET, CeleryApp, NoBeat, Pool, Queues, load_worker, with_celery
+from fogactors.cli.common import Json, load_settings, print_result
+from fogactors.cli.deploy.common import ENV
+from fogactors.cli.workers import shutdown_timeout_s
+from fogactors.deploy.env import read_env
+from fogactors.deploy.scaffold import ApplicationNeeds, write_files
+from fogactors.deploy.sources import own_modules, scan
+from fogactors.errors import ConfigError
+from fogactors.runtime.workers.parent import EXIT_MARGIN_S
+from fogactors.service.loading import services_in
+from fogactors.service.service import Service
+from fogactors.tasks.times import SETTLE_MARGIN_S
+
+_DJANGO_SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
+_BUILT_IN_TASKS: Final = ("celery.", "fogactors.")
+
+
+def init(
+    service: Annotated[
+        str | None, typer.Argument(metavar="[MODULE:NAME]", help="The service, such as shop.jobs:shop.")
+    ] = None,
+    registry: Annotated[
+        str | None,
+        typer.Option(metavar="PREFIX", help="Where to push the images, e.g. registry.local:5000. One host needs none."),
+    ] = None,
+    celery: CeleryApp = None,
+    queues: Queues = None,
+    pool: Pool = None,
+    no_beat: NoBeat = False,
+    json: Json = False,
+) -> None:
+    """Write a Dockerfile, actors.toml, stack.override.yml and .env for the application in this directory.
+
+    Imports the application to derive its permissions and stop timeout. Existing files are kept; missing entries are
+    appended to .env, actors.toml, .gitignore and .dockerignore."""
+    targets = with_celery([service] if service else [], celery, queues, pool, no_beat)
+    if len(targets) != 1:
+        raise ConfigError("specify either a service, such as shop.jobs:shop, or a Celery application with --celery")
+    if celery is None:
+        command = ["worker", targets[0]]
+    else:
+        command = _celery_command(celery, queues, pool, no_beat)
+
+    needs = _inspect(targets[0], command)
+    outcomes = write_files(Path(), needs, {"FOG_REGISTRY": registry} if registry else {})
+    lines = [f"{file.action:<8}  {file.file:<20}  {file.note}".rstrip() for file in outcomes]
+    print_result(
+        json, outcomes, *lines, "", "next: review these files, and run `fogactors deploy up` on a swarm manager"
+    )
+
+
+def _celery_command(app: str, queues: list[str] | None, pool: str | None, no_beat: bool) -> list[str]:
+    command = ["worker", "--celery", app]
+    if queues:
+        command += ["--queues", ",".join(queues)]
+    if pool:
+        command += ["--pool", pool]
+    if no_beat:
+        command.append("--no-beat")
+    return command
+
+
+def _inspect(target: str, command: list[str]) -> ApplicationNeeds:
+    service = _import_service(target)
+    modules = own_modules(Path())
+    usage = scan(modules)
+    internals = service.internals
+
+    client_roles = ["task-submitter"]
+    if usage.publishes or internals.event_handlers:
+        client_roles.append("event-publisher")
+    if any(other.internals.functions for other in (service, *services_in(modules))):
+        client_roles.append("rpc-caller")
+    worker_roles = ["task-worker", *client_roles]
+    if internals.event_handlers:
+        worker_roles.append("event-subscriber")
+    if internals.functions:
+        worker_roles.append("rpc-server")
+
+    environment: dict[str, str] = {}
+    if _DJANGO_SETTINGS in os.environ:
+        environment[_DJANGO_SETTINGS] = os.environ[_DJANGO_SETTINGS]
+    stop_s = _stop_timeout_s(target, service)
+    return ApplicationNeeds(tuple(command), tuple(worker_roles), tuple(client_roles), stop_s, usage, environment)
+
+
+def _import_service(target: str) -> Service:
+    """Import the application with the variables in `.env`, as it will have them in its container."""
+    for name, value in read_env(ENV).items():
+        os.environ.setdefault(name, value)
+    try:
+        if target == TARGET:
+            return load_worker(load_settings)
+        return find_service(target)
+    except ConfigError as error:
+        if isinstance(error.__cause__, KeyError):
+            raise ConfigError(f"{error}; if that is an environment variable, set it in {ENV}") from error
+        raise
+
+
+def _stop_timeout_s(target: str, service: Service) -> float:
+    timeout_s = shutdown_timeout_s(load_settings(), [service]) + EXIT_MARGIN_S
+    if target != TARGET:
+        return timeout_s
+    # As in Celery, the worker waits for its running tasks, so it stops as soon as the longest of them has finished.
+    tasks = [task for task in service.internals.registry.definitions() if not task.name.startswith(_BUILT_IN_TASKS)]
+    longest_s = max((task.settings.time_limit or timeout_s for task in tasks), default=0.0)
+    return min(timeout_s, longest_s + SETTLE_MARGIN_S)

@@ -1,0 +1,115 @@
+"""The commands that show the state of a deployed stack."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import typer
+from rich.console import Group
+
+from fogactors.cli.common import Json, print_json, print_line
+from fogactors.cli.deploy.common import (
+    NO_REDUNDANCY,
+    StackName,
+    deployed_brokers,
+    deployed_names,
+    docker_client,
+    state_table,
+)
+from fogactors.cli.status import EXIT_PROBLEM, problem_lines, problems_json
+from fogactors.deploy.docker import service_states
+from fogactors.deploy.inside import broker_view, container_of, in_redis, local_redis, redis_info, replication
+from fogactors.deploy.problems import reported_problems, service_problems
+from fogactors.deploy.stack import BROKERS, SINGLE
+from fogactors.errors import ConfigError
+from fogactors.runtime.observe.terminal import create_console
+
+_REDIS_INFO_KEYS: Final = (
+    "redis_version",
+    "uptime_in_seconds",
+    "used_memory_human",
+    "maxmemory_human",
+    "aof_last_write_status",
+)
+
+
+def status(stack: StackName = "fog", json: Json = False) -> None:
+    """Show the problems that `fogactors status` and Docker report, and each service's replica count and hosts.
+
+    Run this on a manager that has a broker. Exits with code 1 if there is a problem."""
+    client = docker_client()
+    states = service_states(client, stack)
+    if not states:
+        raise ConfigError(f"stack {stack!r} does not exist; run `fogactors deploy up` to deploy it")
+    problems = [*service_problems(states), *reported_problems(client, stack)]
+    has_one_broker = [state.name for state in states if state.name in BROKERS] == [BROKERS[0]]
+    notes = [NO_REDUNDANCY] if has_one_broker else []
+    if json:
+        print_json({**problems_json(problems), "notes": notes, "services": states})
+    else:
+        create_console().print(Group(*problem_lines(problems), *notes, "", state_table(states)))
+    raise typer.Exit(EXIT_PROBLEM if problems else 0)
+
+
+def logs(
+    service: Annotated[
+        str | None, typer.Argument(metavar="SERVICE", help="Service to show. Defaults to each service in turn.")
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines. Requires SERVICE.")] = False,
+    tail: Annotated[int, typer.Option("--tail", min=0, metavar="LINES", help="Lines to show per container.")] = 100,
+    since: Annotated[
+        str, typer.Option("--since", metavar="TIME", help="Show logs since this time, e.g. 10m or 2026-05-01T12:00:00.")
+    ] = "",
+    stack: StackName = "fog",
+) -> None:
+    """Print the Docker logs of the stack's containers on all hosts."""
+    client = docker_client()
+    names = deployed_names(client, stack)
+    if service is not None and service not in names:
+        raise ConfigError(
+            f"service {service!r} does not exist in stack {stack!r}; available services: {', '.join(names) or 'none'}"
+        )
+    if service is None and follow:
+        raise ConfigError(f"--follow requires a service; choose one of {', '.join(names)}")
+    words = ["--tail", str(tail), *(["--since", since] if since else []), *(["--follow"] if follow else [])]
+    codes = [client.attach("service", "logs", *words, f"{stack}_{name}") for name in ([service] if service else names)]
+    raise typer.Exit(1 if any(codes) else 0)
+
+
+def rabbitmq(stack: StackName = "fog", json: Json = False) -> None:
+    """Show the broker cluster's members and alarms, and any queues that are missing replicas.
+
+    Run this on a host that has a broker. Exits with code 1 unless the cluster is healthy."""
+    client = docker_client()
+    brokers = deployed_brokers(client, stack)
+    view = broker_view(client, container_of(client, stack, brokers), len(brokers))
+    lacking = view.lacking(len(brokers))
+    if json:
+        print_json({"whole": not lacking, "lacking": lacking, "view": view})
+    else:
+        print_line(f"members  {', '.join(view.members)}")
+        print_line(f"running  {', '.join(view.running)}")
+        print_line(f"queues   {view.queues} replicated")
+        for line in lacking or ["healthy: all members are running, and all queues are fully replicated"]:
+            print_line(line)
+    raise typer.Exit(1 if lacking else 0)
+
+
+def redis(stack: StackName = "fog", json: Json = False) -> None:
+    """Check that Redis responds, and show its memory usage and uptime.
+
+    Run this on a host that has Redis. For a replicated Redis, this also shows the role of each member, and exits with
+    code 1 unless Redis can afford to lose one."""
+    client = docker_client()
+    service, container = local_redis(client, stack)
+    reply = in_redis(client, container, "PING")
+    info = redis_info(client, container)
+    found = {"ping": reply, **{key: info[key] for key in _REDIS_INFO_KEYS if key in info}}
+    group = None if service == SINGLE else replication(client, stack)
+    problems = group.problems if group else ()
+    if json:
+        print_json({**found, "replication": group} if group else found)
+    else:
+        rows = {**found, **(group.roles if group else {})}
+        print("\n".join([*(f"{key:<22} {value}" for key, value in rows.items()), *problems]))
+    raise typer.Exit(0 if reply == "PONG" and not problems else 1)

@@ -1,0 +1,223 @@
+"""The commands that run single steps of `fogactors deploy up`, or prepare for it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import typer
+
+from fogactors.cli.common import Json, print_json, print_line, print_result, state
+from fogactors.cli.deploy.common import (
+    CERTS,
+    ENV,
+    CertsFolder,
+    EnvFile,
+    OverrideFile,
+    Platform,
+    StackName,
+    deployed_names,
+    docker_client,
+    read_values,
+    report,
+)
+from fogactors.deploy import BUNDLED
+from fogactors.deploy.certs import PREVIOUS_CA, SERVER_DAYS, create_certs
+from fogactors.deploy.docker import DockerFailed, nodes, service_names
+from fogactors.deploy.doctor import SwarmFinding, examine, needs_of, query_hosts, unencrypted_management_warning
+from fogactors.deploy.env import PASSWORDS, add_values, generated, placeholders, warnings
+from fogactors.deploy.images import Images
+from fogactors.deploy.labels import apply_labels, choose, consequences, labels_to_deploy_on, layout_of, plan_labels
+from fogactors.deploy.project import Project
+from fogactors.deploy.secrets import missing
+from fogactors.deploy.stack import switched_on
+from fogactors.errors import ConfigError
+from fogactors.ops.formats import count_of
+
+_BUNDLED_FILES: Final = {
+    "stack": "swarm/stack.yml",
+    "images": "images",
+    "settings": "actors.toml",
+    "alerts": "prometheus/alerts.yml",
+    "dashboard": "prometheus/dashboard.json",
+    "chart": "helm",
+}
+
+
+def build(
+    push: Annotated[bool, typer.Option("--push", help="Push the images to FOG_REGISTRY.")] = False,
+    platform: Platform = None,
+    options: Annotated[
+        str, typer.Option("--options", metavar="TEXT", help="Options for `docker build`, e.g. '--no-cache'.")
+    ] = "",
+    servers: Annotated[bool, typer.Option(help="Also build the RabbitMQ and Redis images.")] = True,
+    env: EnvFile = ENV,
+    json: Json = False,
+) -> None:
+    """Build the fogactors images and your application's image, and print their names.
+
+    `up` builds them as needed, so use this command only to build elsewhere, or to run the images without Swarm."""
+    values = read_values(env, platform)
+    images = Images(docker_client(), values, Path(), report)
+    if push and not images.registry:
+        raise ConfigError(f"--push requires a registry; set FOG_REGISTRY in {env}")
+    images.check_context(Project("fog", values, 1, env, CERTS).private_files)
+    names = images.build_all(shlex.split(options), servers=servers, push=push)
+    if images.dockerfile is not None:
+        names.append(images.application(shlex.split(options), push=push))
+    print_result(json, names, *names)
+
+
+def path(
+    name: Annotated[
+        Literal["stack", "images", "settings", "alerts", "dashboard", "chart"], typer.Argument(help="The file to find.")
+    ],
+) -> None:
+    """Print the path of a bundled file: the stack, the Dockerfiles, the Prometheus alerts, the Helm chart and so on."""
+    print((BUNDLED / _BUNDLED_FILES[name]).resolve())
+
+
+def secrets(
+    env: EnvFile = ENV,
+    stack: StackName = "fog",
+    renew: Annotated[
+        list[str] | None,
+        typer.Option("--renew", metavar="NAME", help="Password to regenerate, e.g. MQ_ADMIN_PASS. Can be repeated."),
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Generate the passwords that are missing from .env.
+
+    Prints the names of the new passwords, but never their values. `up` turns them into Docker secrets."""
+    values = read_values(env)
+    existing: frozenset[str] = frozenset()
+    try:
+        existing = docker_client().names("secret")
+    except DockerFailed as error:
+        report(f"could not check the swarm for existing secrets: {error}")
+    new = missing(stack, values, existing, renew=renew or ())
+    for name in new:
+        if name in os.environ:
+            raise ConfigError(f"{name} is set in the environment, which overrides {env}; unset it first")
+    copy = add_values(env, new)
+    warned = warnings({**values, **new})
+    if json:
+        kept = [name for name in PASSWORDS if name not in new]
+        print_json({"file": str(env), "copy": copy and str(copy), "made": list(new), "kept": kept, "warnings": warned})
+        return
+    print(f"{env}: {len(new)} generated, {len(PASSWORDS) - len(new)} kept" + (f" ({', '.join(new)})" if new else ""))
+    if copy:
+        print(f"saved the previous file as {copy}")
+    for line in warned:
+        print(line)
+
+
+def certs(
+    certs: CertsFolder = CERTS,
+    host: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--host", metavar="NAME", help="Additional server hostname or address, e.g. 10.0.0.11. Can be repeated."
+        ),
+    ] = None,
+    days: Annotated[
+        int, typer.Option("--days", min=1, max=3650, help="Number of days for which the server certificate is valid.")
+    ] = SERVER_DAYS,
+    renew: Annotated[bool, typer.Option("--renew", help="Issue a new server certificate from the same CA.")] = False,
+    renew_ca: Annotated[bool, typer.Option("--renew-ca", help="Replace the CA and the server certificate.")] = False,
+    json: Json = False,
+) -> None:
+    """Create a private CA and a server certificate for FOG_TLS=on, or renew a certificate that is about to expire.
+
+    Clients need ca.crt. Keep ca.key off the servers; it is not needed on this machine until the next renewal."""
+    found = create_certs(certs, host or (), days=days, renew=renew, renew_ca=renew_ca)
+    if json:
+        print_json(found)
+        return
+    print(f"{found.folder}: {', '.join(found.made) if found.made else 'nothing to do'}")
+    print(f"the server certificate is valid for {', '.join(found.names)}, until {found.ends}")
+    if (certs / PREVIOUS_CA).exists():
+        print("the previous CA is still trusted; see docs/howto/renew-certificates.md to finish replacing it")
+
+
+def label(
+    master: Annotated[str, typer.Option("--manager-master", metavar="NODE", help="Node for rabbitmq1 and Redis.")] = "",
+    rep1: Annotated[str, typer.Option("--manager-rep1", metavar="NODE", help="Node for rabbitmq2.")] = "",
+    rep2: Annotated[str, typer.Option("--manager-rep2", metavar="NODE", help="Node for rabbitmq3.")] = "",
+    worker1: Annotated[str, typer.Option("--worker1", metavar="NODE", help="Node for the light tier.")] = "",
+    worker2: Annotated[str, typer.Option("--worker2", metavar="NODE", help="Node for medium and heavy tiers.")] = "",
+    stack: StackName = "fog",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the changes without applying them.")] = False,
+    json: Json = False,
+) -> None:
+    """Label the swarm's nodes so that each broker stays on the host that has its volume.
+
+    The first `up` does this. By default, labeled nodes keep their labels, and other managers and workers are chosen in
+    name order. NODE is a node name or ID. While the stack is running, you can move only one broker at a time."""
+    places = ("manager-master", "manager-rep1", "manager-rep2", "worker1", "worker2")
+    asked = dict(zip(places, (master, rep1, rep2, worker1, worker2), strict=True))
+    client = docker_client()
+    found = nodes(client)
+    chosen = choose(found, {place: node for place, node in asked.items() if node})
+    changes = plan_labels(found, chosen)
+    warned = consequences(found, chosen, stack, running=bool(service_names(client, stack)))
+    if not dry_run:
+        apply_labels(client, changes)
+    if json:
+        print_json({"changes": changes, "done": not dry_run, "warnings": warned})
+        return
+    for line in warned:
+        report(f"warning: {line}")
+    for change in changes:
+        words = [f"{key}={value}" for key, value in change.add.items()] + [f"without {key}" for key in change.remove]
+        print(f"{change.node}: {', '.join(words)}")
+    if not changes and not warned:
+        print("all labels are already set")
+
+
+def doctor(
+    env: EnvFile = ENV,
+    override: OverrideFile = None,
+    certs: CertsFolder = CERTS,
+    stack: StackName = "fog",
+    hosts: Annotated[
+        bool, typer.Option("--hosts/--no-hosts", help="Run a job on each host to check its disk space and ports.")
+    ] = True,
+    json: Json = False,
+) -> None:
+    """Check the swarm's managers, labels, Docker versions, CPU, memory, disk space, ports and passwords.
+
+    Exits with code 1 if it finds an error."""
+    client = docker_client()
+    values = read_values(env)
+    running = deployed_names(client, stack)
+    found, _ = labels_to_deploy_on(nodes(client), running)
+    images = Images(client, values, Path(), report)
+    project = Project(
+        stack, generated(PASSWORDS) | values, layout_of(found, running), env, certs, override, state.config
+    )
+    release, _ = project.release(images.version, images.base)
+    project.check(client, release)
+    needs = needs_of(release.stack())
+
+    replies = query_hosts(client, images.base, found, needs, report) if hosts else None
+    findings = examine(found, needs, replies, running)
+    if not switched_on(values, "FOG_TLS"):
+        findings += unencrypted_management_warning(needs)
+    if lacking := [name for name in PASSWORDS if name not in values]:
+        text = f"missing passwords: {', '.join(lacking)}; `fogactors deploy up` generates them"
+        findings.append(SwarmFinding("warning", str(env), text))
+    for name, value in values.items():
+        level = "error" if placeholders({name: value}) else "warning"  # `up` rejects placeholders.
+        findings += [SwarmFinding(level, str(env), text) for text in warnings({name: value})]
+    errors = sum(finding.level == "error" for finding in findings)
+    if json:
+        print_json({"ok": not errors, "findings": findings, "nodes": found, "hosts": replies})
+    else:
+        for finding in findings:
+            print_line(f"{finding.level}: {finding.about}: {finding.text}")
+        counts = f"{count_of(errors, 'error')}, {count_of(len(findings) - errors, 'warning')}"
+        print(f"{len(found)} nodes, {len(needs)} services: {counts}")
+    raise typer.Exit(1 if errors else 0)

@@ -1,0 +1,264 @@
+"""The commands that change a stack: `up`, `rollback`, `scale` and `down`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fogactors.cli.common import Json, print_json, state
+from fogactors.cli.deploy.common import (
+    CERTS,
+    ENV,
+    NO_REDUNDANCY,
+    CertsFolder,
+    EnvFile,
+    OverrideFile,
+    Platform,
+    StackName,
+    Wait,
+    deployed_names,
+    docker_client,
+    print_states,
+    read_values,
+    report,
+)
+from fogactors.cli.status import EXIT_PROBLEM
+from fogactors.deploy import services as stacks
+from fogactors.deploy.docker import (
+    Docker,
+    DockerFailed,
+    SwarmNode,
+    deployed_services,
+    nodes,
+    service_states,
+    wait_converged,
+)
+from fogactors.deploy.doctor import SwarmFinding, examine, needs_of, query_hosts
+from fogactors.deploy.env import add_values, check_passwords, warnings
+from fogactors.deploy.images import Images
+from fogactors.deploy.labels import apply_labels, labels_to_deploy_on, layout_of
+from fogactors.deploy.override import uses_routing_mesh
+from fogactors.deploy.project import Project
+from fogactors.deploy.release import ReleaseHistory, read_history
+from fogactors.deploy.rollout import Rollout, deploy_release
+from fogactors.deploy.secrets import create, missing, prune
+from fogactors.deploy.stack import Stack
+from fogactors.errors import ConfigError
+
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and change nothing in the swarm.")]
+
+
+def up(
+    dry_run: DryRun = False,
+    all_at_once: Annotated[
+        bool,
+        typer.Option("--all-at-once", help="Restart changed brokers and Redis together, which interrupts clients."),
+    ] = False,
+    platform: Platform = None,
+    wait: Wait = 600.0,
+    doctor: Annotated[bool, typer.Option("--doctor/--no-doctor", help="Check the hosts first.")] = True,
+    env: EnvFile = ENV,
+    override: OverrideFile = None,
+    certs: CertsFolder = CERTS,
+    stack: StackName = "fog",
+    json: Json = False,
+) -> None:
+    """Build and deploy the application in this directory, or apply your changes to the running stack.
+
+    Only the services that have changed are restarted, and tasks keep running meanwhile. If the new release does not
+    start, the command shows its error, rolls it back and exits with code 1. Run this on a swarm manager."""
+    values = read_values(env, platform)
+    check_passwords(values)
+    client = docker_client()
+    running = deployed_names(client, stack)
+    found, new_labels = labels_to_deploy_on(nodes(client), running)
+    new_passwords = missing(stack, values, client.names("secret"))
+    project = Project(stack, values | new_passwords, layout_of(found, running), env, certs, override, state.config)
+    images = Images(client, values, Path(), report)
+
+    # Check a draft, so that a mistake is reported before the images are built.
+    draft, _ = project.release(images.version, images.base)
+    project.check(client, draft)
+    _check_images(images, project, found)
+    _check_routing_mesh(client, draft.stack())
+    if doctor:
+        _check_hosts(examine(found, needs_of(draft.stack())), running)
+
+    image = images.prepare(push=not dry_run)
+    release, files = project.release(images.version, image)
+    rollout = Rollout(client, release, deployed_services(client, stack), wait, report, all_at_once)
+    rollout.check()
+    _show_plan(rollout, values)
+    if dry_run:
+        _print_dry_run(rollout, json=json)
+        return
+    if doctor and wait and not running:
+        _check_disks_and_ports(client, images, found, rollout.stack)
+
+    _save_passwords(env, new_passwords)
+    apply_labels(client, new_labels)
+    create(client, stack, files)
+    earlier = read_history(client, stack)
+    history = deploy_release(rollout, earlier.succeeded if earlier else ())
+    _finish(rollout, history, json=json)
+
+
+def rollback(dry_run: DryRun = False, wait: Wait = 600.0, stack: StackName = "fog", json: Json = False) -> None:
+    """Return to the previous release of your image, actors.toml and override file.
+
+    Repeat the command to go back further. Passwords, certificates, the fogactors images and your data stay as they are.
+    Your files do not change either, so revert them before the next `up`."""
+    client = docker_client()
+    history = read_history(client, stack)
+    previous = history.previous() if history else None
+    if previous is None:
+        raise ConfigError(f"stack {stack!r} has no earlier release to roll back to")
+    rollout = Rollout(client, previous.current, deployed_services(client, stack), wait, report)
+    rollout.check()
+    _show_plan(rollout, {})
+    if dry_run:
+        _print_dry_run(rollout, json=json)
+        return
+    # If the earlier release no longer starts, return to the current one.
+    working = history.succeeded if history else ()
+    _finish(rollout, deploy_release(rollout, working, after=previous.succeeded), json=json)
+
+
+def _check_images(images: Images, project: Project, found: Sequence[SwarmNode]) -> None:
+    if len(found) > 1 and images.builds_anything and not images.registry:
+        raise ConfigError(
+            f"the swarm has {len(found)} hosts, so they need a registry for the images; set FOG_REGISTRY in "
+            f"{project.env_file}, e.g. FOG_REGISTRY=registry.example.com/shop/"
+        )
+    images.check_context(project.private_files)
+
+
+def _check_routing_mesh(client: Docker, stack: Stack) -> None:
+    names = [name for name, service in stack.services.items() if uses_routing_mesh(service)]
+    if names and not client.has_routing_mesh():
+        raise ConfigError(
+            f"{names[0]} publishes a port on all hosts, but the swarm has no ingress network; publish it on its own "
+            "host instead, as in {target: 8000, published: 8000, mode: host}"
+        )
+
+
+def _check_hosts(findings: Sequence[SwarmFinding], running: Collection[str]) -> None:
+    """Raise `ConfigError` for an error, and print the other findings.
+
+    A running stack must accept deployments while a host is down, so only errors in a service's placement stop those.
+    """
+    errors = [finding for finding in findings if finding.level == "error" and (finding.is_placement or not running)]
+    if errors:
+        more = f" (and {len(errors) - 1} more; see `fogactors deploy doctor`)" if len(errors) > 1 else ""
+        raise ConfigError(f"{errors[0].about} {errors[0].text}{more}; use --no-doctor to deploy anyway")
+    for finding in findings:
+        report(f"warning: {finding.about} {finding.text}")
+
+
+def _check_disks_and_ports(client: Docker, images: Images, found: Sequence[SwarmNode], stack: Stack) -> None:
+    report("checking the hosts' disks and ports")
+    needs = needs_of(stack)
+    known = examine(found, needs)
+    replies = query_hosts(client, images.base, found, needs, report)
+    _check_hosts([finding for finding in examine(found, needs, replies) if finding not in known], ())
+
+
+def _save_passwords(env: Path, passwords: Mapping[str, str]) -> None:
+    if passwords:
+        copy = add_values(env, passwords)
+        report(f"{env}: generated {len(passwords)} missing passwords: {', '.join(passwords)}")
+        if copy:
+            report(f"saved the previous file as {copy}")
+
+
+def _show_plan(rollout: Rollout, values: Mapping[str, str]) -> None:
+    for line in warnings(values):
+        report(line)
+    if not rollout.changes:
+        report("no service has changed")
+        return
+    report("changes:")
+    width = max(len(change.service) for change in rollout.changes)
+    for change in rollout.changes:
+        report(f"  {change.action:<7}  {change.service:<{width}}  {', '.join(change.reasons)}".rstrip())
+    changed = {change.service for change in rollout.changes}
+    if unchanged := [name for name in rollout.stack.services if name not in changed]:
+        report(f"unchanged: {', '.join(unchanged)}")
+
+
+def _print_dry_run(rollout: Rollout, *, json: bool) -> None:
+    if json:
+        print_json({"changes": rollout.changes})
+
+
+def _finish(rollout: Rollout, history: ReleaseHistory, *, json: bool) -> None:
+    """Remove unused secrets, print the services, and exit with code 1 if one of them is not running."""
+    client = rollout.docker
+    stack = rollout.stack
+    # Until the stack is up, Docker may need the old secrets to roll a service back.
+    removed = _prune(client, stack.name, history) if rollout.step_s else []
+    states = service_states(client, stack.name)
+    print_states(states, json=json, more={"changes": rollout.changes, "removed": removed})
+    if len(stack.brokers) == 1:
+        report(NO_REDUNDANCY)
+    if rollout.step_s and not all(service.is_converged for service in states):
+        report("the release was deployed, but some services are not running; see `fogactors deploy status`")
+        raise typer.Exit(EXIT_PROBLEM)
+
+
+def _prune(client: Docker, stack: str, history: ReleaseHistory) -> list[str]:
+    """Remove superseded secrets and configs, and return their names. Errors are only printed, as the stack is up."""
+    try:
+        removed, problems = prune(client, stack, history.files)
+    except DockerFailed as error:
+        removed = []
+        problems = [str(error)]
+    if removed:
+        report(f"removed unused secrets and configs: {', '.join(removed)}")
+    for problem in problems:
+        report(f"could not remove an old secret or config: {problem}")
+    return removed
+
+
+def scale(
+    services: Annotated[list[str], typer.Argument(metavar="SERVICE=N...", help="Replica counts, e.g. fog-node-1=3.")],
+    stack: StackName = "fog",
+    wait: Wait = 120.0,
+    json: Json = False,
+) -> None:
+    """Set the number of executors in a tier, or of containers of a client that you have added.
+
+    Later deployments preserve this number, unless the override file sets `deploy.replicas`."""
+    client = docker_client()
+    wanted: dict[str, int] = {}
+    for text in services:
+        name, _, number = text.partition("=")
+        if not name or not number.isascii() or not number.isdecimal():
+            raise ConfigError(f"expected SERVICE=N, e.g. fog-node-1=3, got {text!r}")
+        wanted[name] = int(number)
+    stacks.scale(client, stack, wanted)
+    if wait:
+        states = wait_converged(client, stack, list(wanted), wait, report)
+    else:
+        states = service_states(client, stack)
+    print_states([service for service in states if service.name in wanted], json=json)
+
+
+def down(
+    stack: StackName = "fog",
+    wait: Annotated[float, typer.Option("--wait", metavar="SECONDS", min=1, help="Timeout for the removal.")] = 630.0,
+    json: Json = False,
+) -> None:
+    """Stop the stack and remove its services and network.
+
+    Secrets, labels and volumes are kept, including the messages and results in the volumes. `up` restores
+    everything except the earlier releases and the replica counts that were set with `scale`."""
+    removed = stacks.down(docker_client(), stack, wait, report)
+    if json:
+        print_json({"removed": removed})
+    else:
+        outcome = "removed; its volumes were kept" if removed else "no such stack"
+        print(f"{stack}: {outcome}")

@@ -1,0 +1,324 @@
+"""Read the user's override file, and complete the services that it adds.
+
+The file is in Compose format, and Docker merges it last. `docker stack deploy` supports only part of that format, so
+this module converts the rest where it can, and rejects what Docker would ignore or report only during the deployment.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Hashable, Iterator, Mapping
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any, Final, cast
+
+import yaml
+
+from fogactors.deploy.dotenv import expand
+from fogactors.deploy.env import read_env
+from fogactors.deploy.stack import BUILT_IN, SECTIONS, SLOT, Document, Stack, table, without_extensions
+from fogactors.errors import ConfigError
+
+IMAGE: Final = "FOG_IMAGE"
+"""The variable that holds the name of the application's image."""
+USER: Final = "FOGACTORS_NODE__USER"
+"""The variable with which an added service asks for a connection to the brokers and Redis."""
+
+_MODEL: Final = "dlq-reaper"
+"""The service whose logging and connection settings the added services receive."""
+_CONNECTION: Final = ("FOGACTORS_BUS__", "FOGACTORS_STORE__", "FOGACTORS_TLS__", "FOGACTORS_PAYLOADS__")
+_UNSUPPORTED: Final = {
+    "build": f"use `image: ${{{IMAGE}}}` for the image of your Dockerfile, or push another image to the registry",
+    "container_name": "remove it; other services reach this one by its service name",
+    "depends_on": "remove it; services with other images start before those with your application's image",
+    "restart": "remove it; Swarm restarts every container unless you set deploy.restart_policy",
+    "devices": "use deploy.resources.reservations.generic_resources",
+    **dict.fromkeys(("cgroup_parent", "ipc", "links", "network_mode", "pid", "privileged"), "remove it"),
+    **dict.fromkeys(("security_opt", "userns_mode"), "remove it"),
+    "shm_size": "mount a tmpfs volume on /dev/shm",
+    "tmpfs": "use a volume with `type: tmpfs`",
+}
+"""The service options that Swarm silently ignores, with advice."""
+_CONSTRAINT: Final = re.compile(
+    r"\s*(node\.(id|hostname|ip|role|platform\.(os|arch))|(node|engine)\.labels\.[\w.-]+)\s*[=!]=\s*\S.*"
+)
+_REFERENCE: Final = re.compile(r"\$\$|\$\{?([A-Za-z_]\w*)")
+
+
+class _ComposeLoader(yaml.SafeLoader):
+    """A loader that reads dates and `22:22` as text, as Docker does, and rejects duplicate keys."""
+
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
+        seen: set[str] = set()
+        for key, _ in node.value:
+            if str(key.value) in seen and key.value != "<<":
+                raise yaml.MarkedYAMLError(problem=f"duplicate key {key.value}", problem_mark=key.start_mark)
+            seen.add(str(key.value))
+        return super().construct_mapping(node, deep)
+
+    def construct_yaml_int(self, node: yaml.ScalarNode) -> Any:
+        if ":" in node.value:
+            return node.value
+        return super().construct_yaml_int(node)
+
+
+_ComposeLoader.add_constructor("tag:yaml.org,2002:int", _ComposeLoader.construct_yaml_int)
+_ComposeLoader.add_constructor("tag:yaml.org,2002:timestamp", _ComposeLoader.construct_scalar)
+
+
+# -- read
+
+
+def read_override(path: Path, env_file: Path) -> Document:
+    """Return the file's contents in long syntax, with absolute paths. Raises `ConfigError`."""
+    try:
+        content: Any = yaml.load(path.read_bytes(), _ComposeLoader)  # noqa: S506 - this is a SafeLoader
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark else 1
+        raise ConfigError(f"{path}: line {line}: not valid YAML: {error.problem}") from None
+    except yaml.YAMLError:
+        raise ConfigError(f"{path}: not valid YAML: the file is not UTF-8 text") from None
+
+    try:
+        document = without_extensions(_mapping(content, "the file"))
+        for section in ("services", *SECTIONS):
+            entries = _mapping(document.get(section), section)
+            document[section] = {name: _mapping(entry, f"{section}.{name}") for name, entry in entries.items()}
+        folder = path.resolve().parent
+        for definition in (*document["secrets"].values(), *document["configs"].values()):
+            if "file" in definition:
+                definition["file"] = str(folder / Path(str(definition["file"])).expanduser())
+        for name, service in document["services"].items():
+            document["services"][name] = _long_syntax(service, f"services.{name}", folder, env_file)
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from None
+    return document
+
+
+def _mapping(value: Any, where: str) -> Document:
+    if value is None:
+        return {}
+    if not isinstance(value, dict):
+        raise ConfigError(f"{where}: expected a mapping")
+    return {str(key): item for key, item in cast("dict[Any, Any]", value).items()}
+
+
+def _list(value: Any, where: str) -> list[Any]:
+    if not isinstance(value, list):
+        raise ConfigError(f"{where}: expected a list")
+    return cast("list[Any]", value)
+
+
+def _long_syntax(service: Document, where: str, folder: Path, env_file: Path) -> Document:
+    for key, advice in _UNSUPPORTED.items():
+        if key in service:
+            raise ConfigError(f"{where}.{key}: Docker Swarm does not support this option; {advice}")
+    service = without_extensions(service)
+    for key in ("environment", "labels"):
+        if key in service:
+            service[key] = _assignments(service[key], f"{where}.{key}")
+    if "env_file" in service:
+        from_files = _read_env_files(service.pop("env_file"), f"{where}.env_file", folder, env_file)
+        service["environment"] = from_files | table(service, "environment")
+    for key in service.keys() & {"secrets", "configs"}:
+        service[key] = [_reference(entry, f"{where}.{key}") for entry in _list(service[key], f"{where}.{key}")]
+    if "volumes" in service:
+        where = f"{where}.volumes"
+        service["volumes"] = [_mount(entry, where, folder) for entry in _list(service["volumes"], where)]
+    return service
+
+
+def _assignments(value: Any, where: str) -> Document:
+    """Convert a list of `NAME=value` to a mapping. A name without a value takes it from the environment or `.env`."""
+    if not isinstance(value, list):
+        return _mapping(value, where)
+    assignments: Document = {}
+    for entry in _list(value, where):
+        name, separator, text = str(entry).partition("=")
+        assignments[name] = text if separator else None
+    return assignments
+
+
+def _read_env_files(files: Any, where: str, folder: Path, env_file: Path) -> dict[str, str]:
+    """Return the variables in the files, so that a change to one of them counts as a change to the service."""
+    variables: dict[str, str] = {}
+    for file in [files] if isinstance(files, str) else _list(files, where):
+        path = folder / str(file)
+        if path.resolve() == env_file.resolve():
+            raise ConfigError(
+                f"{where}: {file} contains the passwords of all users; pass single variables instead, as in "
+                "`environment: [DATABASE_URL]`"
+            )
+        if not path.is_file():
+            raise ConfigError(f"{where}: there is no file {file}")
+        variables |= {name: value.replace("$", "$$") for name, value in read_env(path, complete=lambda _: True).items()}
+    return variables
+
+
+def _reference(entry: Any, where: str) -> Document:
+    if isinstance(entry, str):
+        return {"source": entry}
+    return _mapping(entry, where)
+
+
+def _mount(entry: Any, where: str, folder: Path) -> Document:
+    mount = _parse_mount(entry, where) if isinstance(entry, str) else _mapping(entry, where)
+    source = str(mount.get("source", ""))
+    if source.startswith((".", "~")):
+        return mount | {"type": "bind", "source": str((folder / Path(source).expanduser()).resolve())}
+    return mount
+
+
+def _parse_mount(text: str, where: str) -> Document:
+    if "$" in text:
+        raise ConfigError(f"{where}: to use a variable, write {text!r} as {{type: ..., source: ..., target: ...}}")
+    match text.split(":"):
+        case [target]:
+            return {"type": "volume", "target": target}
+        case [source, target] | [source, target, "ro" | "rw"]:
+            kind = "bind" if source.startswith("/") else "volume"
+            return {"type": kind, "source": source, "target": target, "read_only": text.endswith(":ro")}
+        case _:
+            raise ConfigError(f"{where}: expected SOURCE:TARGET or SOURCE:TARGET:ro, got {text!r}")
+
+
+def variables_in(document: Document) -> set[str]:
+    """Return the names of the variables that the document refers to or passes on."""
+    names = {name for name in _REFERENCE.findall(json.dumps(document)) if name}
+    for service in table(document, "services").values():
+        names |= {name for name, value in table(service, "environment").items() if value is None}
+    return names
+
+
+# -- complete
+
+
+def defaults_for(override: Document, base: Stack) -> Document:
+    """Return the document that precedes the override file, with the defaults of the services that it adds."""
+    model = base.services[_MODEL]
+    services: Document = {}
+    for name, service in table(override, "services").items():
+        if name in base.services:
+            continue
+        defaults: Document = {}
+        for key in ("logging", "networks"):
+            if key not in service:
+                defaults[key] = model[key]
+        if service.get("image") == f"${{{IMAGE}}}" and "entrypoint" in service and "healthcheck" not in service:
+            defaults["healthcheck"] = {"disable": True}  # The image's check works only for fogactors processes.
+        if user := table(service, "environment").get(USER):
+            defaults |= _client(name, str(user), model, base)
+        services[name] = defaults
+    return {"services": services}
+
+
+def _client(name: str, user: str, model: Document, base: Stack) -> Document:
+    """Return the options with which a service connects to the brokers and Redis as `user`. Raises `ConfigError`."""
+    if f"{user}_password" not in base.definitions("secrets"):
+        raise ConfigError(
+            f"{name}: {USER}: the stack has no user {user}; use submitter for a client, or worker3 for a worker"
+        )
+    environment = {key: value for key, value in model["environment"].items() if key.startswith(_CONNECTION)}
+    prefix = f"FOGACTORS_USERS__{user.upper()}__"
+    environment[f"{prefix}PASSWORD_FILE"] = f"/run/secrets/{user}_password"
+    if login := base.services["rabbitmq1"]["environment"].get(f"{prefix}LOGIN"):
+        environment[f"{prefix}LOGIN"] = login
+    secrets = [value.removeprefix("/run/secrets/") for key, value in environment.items() if key.endswith("_FILE")]
+    return {
+        "hostname": f"{name.replace('_', '-')}-{SLOT}",
+        "init": True,
+        "stop_grace_period": model["stop_grace_period"],
+        "environment": environment,
+        "secrets": [{"source": secret} for secret in secrets],
+        "configs": model["configs"],
+    }
+
+
+# -- check
+
+
+def unset_variables(value: Any, variables: Mapping[str, str], where: str = "") -> Iterator[str]:
+    """Describe each reference to a variable that is not set. Docker would substitute an empty string."""
+    if isinstance(value, str):
+        try:
+            expand(value, variables)
+        except ValueError as error:
+            yield f"{where}: cannot expand {value!r}: {error}"
+    elif isinstance(value, list):
+        for item in cast("list[Any]", value):
+            yield from unset_variables(item, variables, where)
+    elif isinstance(value, dict):
+        for key, item in cast("Document", value).items():
+            yield from unset_variables(item, variables, f"{where}.{key}".lstrip("."))
+
+
+def mistakes(stack: Stack) -> Iterator[str]:
+    """Describe each mistake that Docker would report only after it has changed other services."""
+    for name, service in stack.services.items():
+        if "image" not in service:
+            yield f"services.{name}: {_unknown_service(name, stack)}"
+            continue
+        for text in (*_undefined(service, stack), *_invalid_deploy_options(name, stack)):
+            yield f"services.{name}: {text}"
+
+
+def _unknown_service(name: str, stack: Stack) -> str:
+    existing = [other for other in BUILT_IN if "image" in stack.services.get(other, {})]
+    text = "the stack has no such service, and a new service needs an image"
+    if near := get_close_matches(name, existing, n=1):
+        return f"{text}; did you mean {near[0]}?"
+    return f"{text}; the services are {', '.join(existing)}"
+
+
+def references(service: Document) -> Iterator[tuple[str, str]]:
+    """Yield the section and key of each secret, config, named volume and network that a service uses."""
+    for section in ("secrets", "configs"):
+        for entry in service.get(section) or ():
+            yield section, entry.get("source", "")
+    for mount in service.get("volumes") or ():
+        if mount.get("type") == "volume" and mount.get("source"):
+            yield "volumes", mount["source"]
+    for network in service.get("networks") or ():
+        yield "networks", network
+
+
+def _undefined(service: Document, stack: Stack) -> Iterator[str]:
+    for section, key in references(service):
+        if key not in stack.definitions(section) and (section, key) != ("networks", "default"):
+            yield f"{key} is not defined; add it to the top-level `{section}`"
+
+
+def _invalid_deploy_options(name: str, stack: Stack) -> Iterator[str]:
+    for constraint in stack.constraints(name):
+        if not _CONSTRAINT.fullmatch(constraint):
+            yield f"expected a constraint such as `node.hostname == host1` or `node.labels.a == b`, got {constraint!r}"
+    limits = stack.resources(name, "limits")
+    reservations = stack.resources(name, "reservations")
+    for unit, limit, reservation in zip(("cores", "MiB"), limits, reservations, strict=True):
+        if 0 < limit < reservation:
+            yield f"the limit of {limit:g} {unit} is less than the reservation of {reservation:g}; also lower that"
+    deploy = table(stack.services[name], "deploy")
+    choices = {
+        "mode": (deploy.get("mode"), ("replicated", "global")),
+        "endpoint_mode": (deploy.get("endpoint_mode"), ("vip", "dnsrr")),
+        "restart_policy.condition": (table(deploy, "restart_policy").get("condition"), ("none", "on-failure", "any")),
+    }
+    for key, (value, valid) in choices.items():
+        if value not in (None, *valid):
+            yield f"deploy.{key}: expected one of {', '.join(valid)}, got {value!r}"
+    if deploy.get("endpoint_mode") == "dnsrr" and uses_routing_mesh(stack.services[name]):
+        yield "endpoint_mode dnsrr requires ports such as {target: 8000, published: 8000, mode: host}"
+
+
+def uses_routing_mesh(service: Document) -> bool:
+    """Return whether a service publishes a port on all hosts, which requires Docker's `ingress` network."""
+    return len(host_ports(service)) < len(service.get("ports") or ())
+
+
+def host_ports(service: Document) -> list[int]:
+    """Return the ports that a service publishes directly on its host. Docker chooses a port that is listed as 0."""
+    ports = [cast("Document", port) for port in service.get("ports") or () if isinstance(port, dict)]
+    return [int(port.get("published", 0)) for port in ports if port.get("mode") == "host"]

@@ -1,0 +1,122 @@
+"""Releases, and the history that makes it possible to roll one back.
+
+A release refers to images, secrets and configs by their versioned names, so it can be deployed again without the
+project's files. A rollback replaces only its application. The passwords, the certificates and the fogactors images stay
+as they are, because the servers would reject old passwords, and RabbitMQ does not support downgrades.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fogactors.deploy.docker import Docker
+from fogactors.deploy.override import defaults_for
+from fogactors.deploy.secrets import VersionedFile, create
+from fogactors.deploy.stack import Document, Stack, table
+
+KEPT: Final = 5
+"""The number of applications in the history."""
+
+
+class ApplicationVersion(Struct, frozen=True):
+    """The part of a release that comes from the user's code, `actors.toml` and override file.
+
+    Attributes:
+        override: The override file, to which the config for `actors.toml` has been added.
+        variables: The name of the image, and the variables that the override file uses.
+        settings: The fingerprint of `actors.toml`, which a sentinel publishes once it has applied the file.
+    """
+
+    override: Document
+    variables: dict[str, str]
+    settings: str = ""
+
+
+class Release(Struct, frozen=True):
+    """Everything that a deployment applies.
+
+    Attributes:
+        name: The name of the stack.
+        documents: The bundled stack files.
+        variables: The variables in those files, except for the application's. They include no passwords.
+    """
+
+    name: str
+    documents: tuple[Document, ...]
+    variables: dict[str, str]
+    application: ApplicationVersion
+
+    def stack(self, replicas: Mapping[str, int] | None = None) -> Stack:
+        """Return the stack. `replicas` are the counts for services whose override does not specify one."""
+        variables = self.application.variables | self.variables
+        override = self.application.override
+        base = Stack(self.name, self.documents, variables)
+        known = {*base.services, *table(override, "services")}
+        scaled = {name: {"deploy": {"replicas": count}} for name, count in (replicas or {}).items() if name in known}
+        documents = (*self.documents, defaults_for(override, base), {"services": scaled}, override)
+        return Stack(self.name, documents, variables)
+
+    def with_application(self, application: ApplicationVersion) -> Release:
+        return replace(self, application=application)
+
+
+class ReleaseHistory(Struct, frozen=True):
+    """The release that was deployed last, even if it failed, and the applications that have started, oldest first."""
+
+    current: Release
+    succeeded: tuple[ApplicationVersion, ...] = ()
+
+    def after_success(self) -> ReleaseHistory:
+        application = self.current.application
+        if self.succeeded[-1:] == (application,):
+            return self
+        return replace(self, succeeded=(*self.succeeded, application)[-KEPT:])
+
+    def previous(self) -> ReleaseHistory | None:
+        """Return the history for a rollback, or `None` if no application has started before the current one."""
+        earlier = self.succeeded
+        if earlier[-1:] == (self.current.application,):
+            earlier = earlier[:-1]
+        if not earlier:
+            return None
+        return ReleaseHistory(self.current.with_application(earlier[-1]), earlier)
+
+    @property
+    def files(self) -> set[str]:
+        """The names of the secrets and configs that a rollback could need."""
+        documents = [*self.current.documents, *(application.override for application in self.succeeded)]
+        sections = [table(document, section) for document in documents for section in ("secrets", "configs")]
+        return {definition.get("name", "") for section in sections for definition in section.values()}
+
+
+def read_history(docker: Docker, stack: str) -> ReleaseHistory | None:
+    """Return the stack's history, or `None` if it has none that this version can read. Raises `DockerFailed`."""
+    configs = docker.inspect("config", *_history_configs(docker, stack))
+    if not configs:
+        return None
+    newest = max(configs, key=lambda config: config["Version"]["Index"])
+    try:
+        return msgspec.json.decode(base64.b64decode(newest["Spec"]["Data"]), type=ReleaseHistory)
+    except msgspec.DecodeError:
+        return None
+
+
+def write_history(docker: Docker, history: ReleaseHistory) -> None:
+    """Store the history in the swarm, so that any manager can roll back. Raises `DockerFailed`."""
+    stack = history.current.name
+    content = msgspec.json.encode(history)
+    name = f"{stack}_history_{hashlib.sha256(content).hexdigest()[:12]}"
+    create(docker, stack, [VersionedFile("config", "history", name, content)])
+    if older := [other for other in _history_configs(docker, stack) if other != name]:
+        docker.run("config", "rm", *older)
+
+
+def _history_configs(docker: Docker, stack: str) -> list[str]:
+    return sorted(name for name in docker.names("config") if name.rpartition("_")[0] == f"{stack}_history")

@@ -1,0 +1,235 @@
+"""Write the files that the user owns. An existing file is never replaced, but missing lines are appended to some."""
+
+from __future__ import annotations
+
+import json
+import math
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from fogactors.deploy.env import PASSWORDS, add_values, generated, read_env
+from fogactors.deploy.images import BASE_ARGUMENT, DOCKERFILES
+from fogactors.deploy.project import OVERRIDE_FILE
+from fogactors.deploy.sources import SourceUsage
+from fogactors.deploy.stack import EXECUTORS
+from fogactors.errors import ConfigError
+from fogactors.runtime.config.settings import DEFAULT_FILE, load
+from fogactors.runtime.config.tables import DEFAULT_USERS
+
+_MIN_GRACE_S: Final = 60
+_GRACE_MARGIN_S: Final = 10
+_PRIVATE: Final = (".env", ".env.*", "certs/", "backups/")
+_NOT_IN_IMAGE: Final = (".git", ".venv", "venv", "**/__pycache__", "*.whl", "Dockerfile*", OVERRIDE_FILE)
+
+_DOCKERFILE: Final = """\
+# The image of your application. `fogactors deploy up` builds it on an image that contains Python and fogactors.
+ARG {argument}=fogactors
+FROM ${{{argument}}}
+
+USER root
+# To install system packages: RUN apt-get update && apt-get install --yes --no-install-recommends PACKAGE
+{install}
+USER 10001:10001
+# Only /tmp and /var/tmp are writable.
+ENV HOME=/var/tmp
+CMD {command}
+"""
+_FROM_REQUIREMENTS: Final = """\
+# fogactors is already installed, so its line is skipped.
+COPY requirements*.txt ./
+RUN sed '/fogactors/d' requirements.txt >/tmp/requirements.txt \\
+ && pip install --no-cache-dir --requirement /tmp/requirements.txt
+COPY --chown=10001:10001 . .
+"""
+_FROM_PYPROJECT: Final = """\
+# fogactors is already installed, so its line is skipped.
+COPY pyproject.toml ./
+RUN python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\\n")' \\
+    <pyproject.toml | sed '/fogactors/d' >/tmp/requirements.txt \\
+ && pip install --no-cache-dir --requirement /tmp/requirements.txt
+COPY --chown=10001:10001 . .
+"""
+_SETTINGS: Final = """\
+# The fogactors settings. `fogactors check --values` lists all of them. For example:
+#
+# [tasks]
+# time_limit_s = 600
+"""
+_OVERRIDE_HEADER: Final = """\
+# Your changes to the fogactors stack, in Compose format. Docker merges them into the file that
+# `fogactors deploy path stack` shows. Variables come from .env. You can also add services, such as a database.
+
+# The options of all three executors.
+x-executor: &executor
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ApplicationNeeds:
+    """What an application needs from a deployment.
+
+    Args:
+        command: The arguments of `fogactors` that start its worker.
+        worker_roles: The roles to add to the executors' users.
+        client_roles: The roles to add to the submitters' users.
+        stop_s: The time that a worker needs to shut down, in seconds.
+        environment: The variables without which the application cannot be imported.
+    """
+
+    command: tuple[str, ...]
+    worker_roles: tuple[str, ...]
+    client_roles: tuple[str, ...]
+    stop_s: float
+    usage: SourceUsage
+    environment: Mapping[str, str]
+
+    @property
+    def variables(self) -> list[str]:
+        """The variables that the user must set in `.env`."""
+        return sorted({*self.usage.required, *map(str.upper, self.usage.secrets)} - self.environment.keys())
+
+
+@dataclass(frozen=True, slots=True)
+class FileOutcome:
+    """What happened to a file. `note` describes what the user still has to do."""
+
+    file: str
+    action: Literal["created", "extended", "kept"]
+    note: str = ""
+
+
+def write_files(folder: Path, needs: ApplicationNeeds, variables: Mapping[str, str]) -> list[FileOutcome]:
+    """Write the project's files to `folder`, with `variables` in `.env`. Raises `ConfigError`."""
+    try:
+        return [
+            *_write_dockerfile(folder, needs),
+            _write_settings(folder / DEFAULT_FILE, needs),
+            _create(folder / OVERRIDE_FILE, _override(needs)),
+            # Ignore `.env` before it exists.
+            _add_lines(folder / ".gitignore", _PRIVATE),
+            _add_lines(folder / ".dockerignore", (*_PRIVATE, *_NOT_IN_IMAGE)),
+            _write_env(folder / ".env", needs, variables),
+        ]
+    except OSError as error:
+        raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from None
+
+
+def _create(path: Path, text: str, note: str = "") -> FileOutcome:
+    try:
+        with path.open("x", encoding="utf-8") as file:
+            file.write(text)
+    except FileExistsError:
+        return FileOutcome(path.name, "kept")
+    return FileOutcome(path.name, "created", note)
+
+
+def _append(path: Path, text: str) -> FileOutcome:
+    if not path.exists():
+        return _create(path, text)
+    with path.open("a", encoding="utf-8") as file:
+        file.write(f"\n{text}")
+    return FileOutcome(path.name, "extended")
+
+
+def _add_lines(path: Path, lines: Sequence[str]) -> FileOutcome:
+    existing = path.read_text(errors="replace").splitlines() if path.exists() else []
+    if missing := [line for line in lines if line not in existing]:
+        return _append(path, "".join(f"{line}\n" for line in missing))
+    return FileOutcome(path.name, "kept")
+
+
+def _write_dockerfile(folder: Path, needs: ApplicationNeeds) -> Iterator[FileOutcome]:
+    separate, path = (folder / name for name in DOCKERFILES)
+    if separate.exists() or (path.exists() and BASE_ARGUMENT not in path.read_text(errors="replace")):
+        path = separate
+    if path.exists():
+        yield FileOutcome(path.name, "kept")
+        return
+
+    requirements = folder / "requirements.txt"
+    pyproject = _read_toml(folder / "pyproject.toml")
+    if not requirements.exists() and "dependencies" in pyproject.get("project", {}):
+        install = _FROM_PYPROJECT
+    else:
+        install = _FROM_REQUIREMENTS
+        lines = "".join(f"{line}\n" for line in ("# The packages in your image.", *needs.usage.requirements()))
+        yield _create(requirements, lines, "lists the packages that your code imports; add any others")
+    if "project" in pyproject and (folder / "src").is_dir():
+        install += "RUN pip install --no-cache-dir --no-deps .\n"
+    yield _create(path, _DOCKERFILE.format(argument=BASE_ARGUMENT, install=install, command=json.dumps(needs.command)))
+
+
+def _read_toml(path: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    except FileNotFoundError:
+        return {}
+    except ValueError as error:
+        raise ConfigError(f"{path.name}: {error}") from None
+
+
+def _write_settings(path: Path, needs: ApplicationNeeds) -> FileOutcome:
+    if not path.exists():
+        return _create(path, f"{_SETTINGS}\n{_users(needs)}")
+    if "users" not in _read_toml(path):
+        return _append(path, _users(needs))
+
+    actual = {user.name: user.roles for user in load(path, {}, default_ok=False).users}
+    notes: list[str] = []
+    for name, roles in _roles(needs).items():
+        if missing := [role for role in roles if role not in actual.get(name, ())]:
+            notes.append(f"[users] {name} needs the roles {', '.join(missing)}")
+    return FileOutcome(path.name, "kept", "; ".join(notes))
+
+
+def _roles(needs: ApplicationNeeds) -> dict[str, tuple[str, ...]]:
+    added = {"tier-executor": needs.worker_roles, "submitter": needs.client_roles}
+    return {user.name: (*user.roles, *added.get(user.roles[0], ())) for user in DEFAULT_USERS}
+
+
+def _users(needs: ApplicationNeeds) -> str:
+    roles = _roles(needs)
+    lines = ["[users] # The accounts on RabbitMQ and Redis. `fogactors access show` lists their permissions."]
+    for user in DEFAULT_USERS:
+        tiers = f"tiers = {json.dumps(user.tiers)}, " if user.tiers else ""
+        lines.append(f"{user.name} = {{ {tiers}roles = {json.dumps(roles[user.name])} }}")
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _override(needs: ApplicationNeeds) -> str:
+    usage = needs.usage
+    environment = {
+        **dict.fromkeys(sorted(usage.optional), "# This is passed on if it is set."),
+        **{name: f"${{{name}:?}}" for name in sorted(usage.required)},
+        **{name: json.dumps(value) for name, value in needs.environment.items()},
+    }
+    lines = [f"  stop_grace_period: {max(_MIN_GRACE_S, math.ceil(needs.stop_s) + _GRACE_MARGIN_S)}s"]
+    if environment:
+        lines += ["  environment:", *(f"    {name}: {value}" for name, value in environment.items())]
+    else:
+        lines += ["  # environment:", "  #   DATABASE_URL: ${DATABASE_URL:?}"]
+    if usage.secrets:
+        lines += [f"  secrets: [{', '.join(sorted(usage.secrets))}]", "", "secrets:"]
+        lines += [f"  {name}: {{environment: {name.upper()}}}" for name in sorted(usage.secrets)]
+
+    lines += ["", "services:"]
+    for service, tier in EXECUTORS.items():
+        lines += [f"  {service}:", "    <<: *executor", f"    command: {json.dumps([*needs.command, '--tier', tier])}"]
+    return _OVERRIDE_HEADER + "".join(f"{line}\n" for line in lines)
+
+
+def _write_env(path: Path, needs: ApplicationNeeds, variables: Mapping[str, str]) -> FileOutcome:
+    existed = path.exists()
+    existing = read_env(path)
+    wanted = {**variables, **dict.fromkeys(needs.variables, ""), **generated(PASSWORDS)}
+    missing = {name: value for name, value in wanted.items() if name not in existing}
+    add_values(path, missing)
+
+    notes = [f"set {name}" for name in needs.variables if not existing.get(name)]
+    notes += [f"{name} keeps its value" for name, value in variables.items() if existing.get(name, value) != value]
+    if not missing:
+        return FileOutcome(path.name, "kept", "; ".join(notes))
+    return FileOutcome(path.name, "extended" if existed else "created", "; ".join(notes))

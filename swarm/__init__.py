@@ -1,1 +1,0 @@
-"""Commands that manage the stack on Docker Swarm through the Docker client."""

@@ -1,0 +1,174 @@
+"""`fogactors deploy init` derives the project's files from the application, and overwrites nothing."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+from fogactors.deploy.env import PASSWORDS, read_env
+from fogactors.deploy.scaffold import ApplicationNeeds, write_files
+from fogactors.deploy.sources import SourceUsage, scan
+from tests.deploy.swarm import write
+from tests.support.errors import Mentions
+
+NEEDS = ApplicationNeeds(("worker", "shop:shop"), ("task-worker",), ("task-submitter",), 32, SourceUsage(), {})
+SHOP = """
+from fogactors import Service
+shop = Service("shop")
+
+@shop.task
+async def charge() -> None: ...
+"""
+CELERY = """
+from celery import Celery
+app = Celery("shop", broker="fogactors://")
+
+@app.task({options})
+def charge(): ...
+"""
+
+
+def contents(folder: Path) -> dict[str, str]:
+    return {path.name: path.read_text() for path in folder.iterdir()}
+
+
+def init(folder: Path, source: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    (folder / "shop.py").write_text(source)
+    command = (sys.executable, "-m", "fogactors", "deploy", "init", *arguments)
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+
+
+def roles(folder: Path, user: str) -> set[str]:
+    return set(tomllib.loads((folder / "actors.toml").read_text())["users"][user]["roles"])
+
+
+def executor(folder: Path) -> dict:
+    return yaml.safe_load((folder / "stack.override.yml").read_text())["services"]["fog-node-2"]
+
+
+def test_generated_files_can_be_deployed(fog, swarm):
+    for name in ("Dockerfile", ".dockerignore", ".env"):
+        Path(name).unlink()
+    usage = SourceUsage(required={"DATABASE_URL"}, optional={"DATABASE_POOL"}, secrets={"api_key"})
+    needs = ApplicationNeeds(NEEDS.command, NEEDS.worker_roles, NEEDS.client_roles, 100, usage, {})
+    assert write_files(Path(), needs, {"FOG_REGISTRY": "registry"})[-1].note == Mentions("DATABASE_URL", "API_KEY")
+    code, _, err = fog("up")
+    assert (code, err) == (2, Mentions("DATABASE_URL", ".env"))
+
+    write(".env", "DATABASE_URL=postgres://db\nAPI_KEY=secret-value\n")
+    assert fog("up")[0] == 0
+    heavy = swarm.definitions["fog-node-3"]
+    assert heavy["command"] == ["worker", "shop:shop", "--tier", "heavy"]
+    assert heavy["environment"]["DATABASE_URL"] == "postgres://db"
+    assert heavy["stop_grace_period"] == "110s"
+    assert swarm.mounted("fog-node-3", "secret", "api_key") == "secret-value"
+
+
+def test_env_file_is_private_and_ignored(tmp_path):
+    write_files(tmp_path, NEEDS, {})
+    assert read_env(tmp_path / ".env").keys() == PASSWORDS.keys()
+    assert (tmp_path / ".env").stat().st_mode & 0o777 == 0o600
+    assert all(".env" in (tmp_path / name).read_text().split() for name in (".gitignore", ".dockerignore"))
+
+
+def test_second_run_changes_nothing(tmp_path):
+    write_files(tmp_path, NEEDS, {})
+    before = contents(tmp_path)
+    assert {outcome.action for outcome in write_files(tmp_path, NEEDS, {})} == {"kept"}
+    assert contents(tmp_path) == before
+
+
+def test_existing_files_keep_their_contents(tmp_path):
+    existing = {
+        "Dockerfile": "FROM nginx\n",
+        "requirements.txt": "httpx\n",
+        "stack.override.yml": "services: {}\n",
+        "actors.toml": "[tasks]\ntime_limit_s = 60",
+        ".env": "REDIS_PASS=an-existing-password",
+        ".gitignore": "dist",
+    }
+    for name, text in existing.items():
+        (tmp_path / name).write_text(text)
+    write_files(tmp_path, NEEDS, {})
+    after = contents(tmp_path)
+    assert all(after[name] == existing[name] for name in ("Dockerfile", "requirements.txt", "stack.override.yml"))
+    assert all(after[name].startswith(f"{existing[name]}\n") for name in ("actors.toml", ".env", ".gitignore"))
+    assert "FOGACTORS_IMAGE" in after["Dockerfile.fogactors"]
+    assert "task-worker" in roles(tmp_path, "worker1")
+
+
+def test_roles_that_existing_users_lack_are_reported(tmp_path):
+    (tmp_path / "actors.toml").write_text('[users]\nworker1 = { roles = ["tier-executor"] }\n')
+    [settings] = [outcome for outcome in write_files(tmp_path, NEEDS, {}) if outcome.file == "actors.toml"]
+    assert (settings.action, settings.note) == ("kept", Mentions("worker1 needs the roles task-worker"))
+
+
+def test_dependencies_come_from_pyproject_if_it_lists_them(tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\ndependencies = ["httpx"]\n')
+    write_files(tmp_path, NEEDS, {})
+    assert "pyproject.toml" in (tmp_path / "Dockerfile").read_text()
+    assert not (tmp_path / "requirements.txt").exists()
+
+
+def test_source_scan_finds_imports_variables_and_secrets_inside_functions(tmp_path):
+    source = """
+import os, json, fogactors, helpers
+def charge():
+    from numpy.linalg import norm
+    os.environ["WRITTEN"] = os.environ["REQUIRED"] + os.getenv("OPTIONAL") + os.environ["HOME"]
+    open("/run/secrets/api_key")
+"""
+    (tmp_path / "shop.py").write_text(source)
+    (tmp_path / "helpers.py").write_text("")
+    usage = scan({"shop": tmp_path / "shop.py", "helpers": tmp_path / "helpers.py"})
+    assert (usage.required, usage.optional, usage.secrets) == ({"REQUIRED"}, {"OPTIONAL"}, {"api_key"})
+    assert [line.partition("==")[0] for line in usage.requirements()] == ["numpy"]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("source", "added"),
+    [
+        ("", set()),
+        ("async def pay():\n    await shop.publish('paid')", {"event-publisher"}),
+        ("@shop.on('paid')\nasync def paid(event): ...", {"event-publisher", "event-subscriber"}),
+        ("@shop.rpc\nasync def price() -> int: ...", {"rpc-caller", "rpc-server"}),
+    ],
+)
+def test_permissions_follow_the_features_in_use(tmp_path, source, added):
+    assert init(tmp_path, SHOP + source, "shop:shop").returncode == 0
+    assert roles(tmp_path, "worker3") == {"tier-executor", "task-worker", "task-submitter", *added}
+    assert roles(tmp_path, "submitter") == {"submitter", "task-submitter", *added - {"event-subscriber", "rpc-server"}}
+
+
+@pytest.mark.system
+def test_stop_timeout_follows_the_settings(tmp_path):
+    (tmp_path / "actors.toml").write_text("[executor]\ndrain_s = 290\n[shutdown]\ntimeout_s = 300\n")
+    assert init(tmp_path, SHOP, "shop:shop").returncode == 0
+    assert executor(tmp_path)["stop_grace_period"] == "312s"
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("options", "low_s", "high_s"), [("time_limit=900", 900, 1000), ("", 86_400, 100_000)])
+def test_celery_worker_may_finish_its_longest_task(tmp_path, options, low_s, high_s):
+    done = init(tmp_path, CELERY.format(options=options), "--celery", "shop", "-Q", "celery,mail")
+    assert done.returncode == 0, done.stderr
+    found = executor(tmp_path)
+    assert found["command"] == ["worker", "--celery", "shop", "--queues", "celery,mail", "--tier", "medium"]
+    assert low_s < int(found["stop_grace_period"].removesuffix("s")) < high_s
+    assert "celery==" in (tmp_path / "requirements.txt").read_text()
+
+
+@pytest.mark.system
+def test_application_that_needs_a_variable_can_read_it_from_env_file(tmp_path):
+    source = f"import os\nos.environ['SHOP_DATABASE']\n{SHOP}"
+    done = init(tmp_path, source, "shop:shop")
+    assert (done.returncode, done.stderr) == (2, Mentions("SHOP_DATABASE", ".env"))
+    assert not (tmp_path / "Dockerfile").exists()
+    (tmp_path / ".env").write_text("SHOP_DATABASE=postgres://db\n")
+    assert init(tmp_path, source, "shop:shop").returncode == 0

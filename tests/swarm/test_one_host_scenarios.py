@@ -1,0 +1,47 @@
+"""The application in docs/howto/deploy-swarm.md, on one host without a registry."""
+
+import pytest
+
+from tests.support.errors import Mentions
+from tests.swarm.testbed import Testbed
+from tests.swarm.user_project import SERVERS, UserProject
+
+pytestmark = [pytest.mark.swarm, pytest.mark.slow]
+SIZE = 1
+
+
+@pytest.fixture(scope="module")
+def project(bed: Testbed) -> UserProject:
+    project = UserProject(bed)
+    assert "no redundancy" in project.follow_guide(database_host="manager1", has_registry=False)
+    return project
+
+
+def test_one_broker_runs_tasks_and_reports_no_redundancy(project: UserProject) -> None:
+    with project.under_load():
+        assert project.wait_no_problems()["notes"] == [Mentions("no redundancy")]
+    assert project.containers(*SERVERS).keys() == {"rabbitmq1", "redis"}
+
+
+def test_backup_can_be_restored(project: UserProject) -> None:
+    project.deploy("backup", "--out", "backups/first")
+    project.deploy("restore", "backups/first", "--yes")
+    with project.under_load():
+        project.deploy("rabbitmq")
+
+
+def test_stack_grows_to_three_hosts(project: UserProject) -> None:
+    for name in ("manager2", "manager3"):
+        project.bed.hosts[name].join(project.manager, "manager")
+    project.append(".env", f"FOG_REGISTRY={project.registry}\n")
+    project.deploy("label")
+    assert "--all-at-once" in project.deploy("up", code=2)
+    project.deploy("up", "--all-at-once")
+    with project.under_load():
+        assert "rabbit@rabbitmq3" in project.deploy("rabbitmq")
+
+
+def test_down_removes_the_services_and_keeps_the_volumes(project: UserProject) -> None:
+    project.deploy("down")
+    assert project.manager.docker("service", "ls", "--quiet") == ""
+    assert {"fog_rabbitmq1-data", "fog_postgres"} <= set(project.manager.docker("volume", "ls", "--quiet").split())
