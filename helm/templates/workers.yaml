@@ -1,0 +1,24 @@
+{{- $groups := dict "worker" .Values.worker }}
+{{- range $name, $values := .Values.extraWorkers }}
+{{- $_ := set $groups (printf "worker-%s" $name) (mergeOverwrite (deepCopy $.Values.worker) ($values | default dict)) }}
+{{- end }}
+{{- range $name, $values := $groups }}
+{{- $component := dict "root" $ "name" $name "values" $values "args" $values.args "readiness" "/readyz" }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "fogactors.name" $component }}
+  labels: {{- include "fogactors.labels" $component | nindent 4 }}
+spec:
+  {{- if not (kindIs "invalid" $values.replicas) }}
+  replicas: {{ int $values.replicas }}
+  {{- end }}
+  # An old worker stops only once its replacement is ready, so a release that cannot start takes no capacity away.
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  selector:
+    matchLabels: {{- include "fogactors.selector" $component | nindent 6 }}
+  template:
+    {{- include "fogactors.pod" $component | nindent 4 }}
+          {{- include "fogactors.probes" $component | nindent 10 }}
+{{- end }}
