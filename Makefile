@@ -199,7 +199,7 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 		if $(PY) -V | grep -qF " $$version."; then continue; fi; \
 		$(STAGE) "Python $$version" $(call on-python,$$version) $(ARGS) || exit 1; done
 	@$(STAGE) "oldest dependencies" $(SUBMAKE) test-lowest
-	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m fogactors deploy $(ARGS)
+	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(STAGE) "deployments" $(SUBMAKE) test-deploy
 	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover
 

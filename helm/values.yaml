@@ -23,7 +23,7 @@ worker:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {cpu: "1", memory: 1Gi}
 
-# Additional groups of workers, by name. Each inherits the values of `worker`. For example:
+# Additional groups of workers, by name. Each inherits the keys of `worker` that it does not set. For example:
 #   gpu: {replicas: 1, args: [worker, "shop:shop", --label, gpu], nodeSelector: {accelerator: "true"}}
 extraWorkers: {}
 

@@ -102,10 +102,10 @@ def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> B
         ConfigError: The directory already exists or is not writable.
         DockerFailed: A command in one of the containers failed.
     """
+    if os.path.lexists(folder):
+        raise ConfigError(f"{folder} already exists; choose another directory with --out")
     work = folder.with_name(f".{folder.name}.new")
     try:
-        if folder.exists():
-            raise ConfigError(f"{folder} already exists; choose another directory with --out")
         work.mkdir(mode=0o700, parents=True)
         version = _save_redis(docker, redis, work / _RDB)
         with _private(work / _DEFINITIONS) as file:

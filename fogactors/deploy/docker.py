@@ -44,7 +44,7 @@ class DockerFailed(FogError):
 
 
 class StartFailed(DockerFailed):
-    """An error that means that a service's containers exit, or fail their health check."""
+    """A failure of a service whose containers exit or do not pass their health check."""
 
     def __init__(self, service: str, task: FailedTask | None) -> None:
         super().__init__(f"{service} did not start: {task.error if task else 'Docker stopped its update'}")
@@ -307,7 +307,7 @@ def _state(
     if wanted is None:  # Docker creates one task on each eligible host that is up.
         wanted = max(1, len({task.get("NodeID") for task in tasks if task["DesiredState"] != "shutdown"}))
     in_order = sorted(tasks, key=lambda task: task["Status"]["Timestamp"])
-    problems = [task["Status"].get("Err") for task in in_order if _is_current(task["Spec"], template)]
+    with_errors = [task for task in in_order if task["Status"].get("Err") and _is_current(task["Spec"], template)]
     # A container that is stopped for being unhealthy can exit with code 0.
     failed = [task for task in in_order if task["Status"]["State"] in _EXITED and task not in finished]
     return ServiceState(
@@ -317,7 +317,7 @@ def _state(
         image=template["ContainerSpec"]["Image"].partition("@")[0],
         update=_part(service, "UpdateStatus").get("State", ""),
         hosts=tuple(sorted(hosts.get(task.get("NodeID", ""), "?") for task in running)),
-        problem=next(filter(None, reversed(problems)), "") if len(current) < wanted else "",
+        problem=with_errors[-1]["Status"]["Err"] if with_errors and len(current) < wanted else "",
         failures=tuple(FailedTask(task["ID"], task["Status"].get("Err") or _NO_ERROR) for task in failed),
     )
 
@@ -345,6 +345,7 @@ def wait_converged(
     *,
     crashes: float = math.inf,
     earlier: Collection[FailedTask] = (),
+    polls: int = 1,
 ) -> list[ServiceState]:
     """Wait until all tasks of the given services are running, and return the states of those services.
 
@@ -354,6 +355,7 @@ def wait_converged(
         report: A function that is called with a progress message whenever the list of missing tasks changes.
         crashes: The number of failed tasks after which a service counts as unable to start.
         earlier: The tasks that had failed before the deployment, which do not count.
+        polls: The number of consecutive queries in which all tasks must be running.
 
     Raises:
         StartFailed: Tasks keep failing, or Docker has paused or rolled back an update.
@@ -361,6 +363,7 @@ def wait_converged(
     """
     deadline = time.monotonic() + timeout
     reported = ""
+    passed = 0
     while True:
         try:
             states = [state for state in service_states(docker, stack) if state.name in names]
@@ -369,16 +372,17 @@ def wait_converged(
         except DockerFailed as error:  # Queries fail temporarily while the managers elect a new leader.
             states = []
             lacking = [str(error)]
-        if not lacking:
+        passed = 0 if lacking else passed + 1
+        if passed >= polls:
             return states
         text = "; ".join(lacking)
         for state in states:
             failures = [task for task in state.failures if task not in earlier]
             if has_failed(state.update) or len(failures) >= crashes:
                 raise StartFailed(state.name, failures[-1] if failures else None)
-        if time.monotonic() >= deadline:
+        if lacking and time.monotonic() >= deadline:
             raise DockerFailed(f"services not ready after {timeout:g} s: {text}")
-        if text != reported:
+        if lacking and text != reported:
             report(f"waiting for {text}")
             reported = text
         time.sleep(docker.poll_s)

@@ -118,7 +118,7 @@ def values_of(file: Mapping[str, str], environment: Mapping[str, str]) -> dict[s
         ConfigError: A value is one that the servers would reject.
     """
     ours = {name: value for name, value in environment.items() if _is_ours(name)}
-    # Keep an empty password so that `deploy` rejects it. Replacing it would hide a mistake.
+    # Keep an empty password so that `up` rejects it. Replacing it would hide a mistake.
     given = {name: value for name, value in {**file, **ours}.items() if value or name in PASSWORDS}
     values = {**LOGINS, **given}
     if "FOG_REGISTRY" in values:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import cached_property
 from importlib import metadata
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Final
 
 from fogactors.deploy import BUNDLED
@@ -79,9 +79,7 @@ class Images:
     @property
     def dockerfile(self) -> Path | None:
         """The application's Dockerfile, or `None` if the project has none or specifies an existing image."""
-        if "FOG_TASKS_VERSION" in self.values:
-            return None
-        return next((self.folder / name for name in DOCKERFILES if (self.folder / name).is_file()), None)
+        return None if "FOG_TASKS_VERSION" in self.values else self._own_dockerfile
 
     @property
     def builds_anything(self) -> bool:
@@ -114,12 +112,12 @@ class Images:
 
     def application(self, options: Sequence[str] = (), *, push: bool) -> str:
         """Build the application's image if it has a Dockerfile, and return the name of the executors' image."""
+        default = "fogactors-app" if self._own_dockerfile else "fogactors"
+        repository = self.registry + self.values.get("FOG_TASKS_IMAGE", default)
         if self.dockerfile is None:
-            repository = self.values.get("FOG_TASKS_IMAGE", "fogactors")
-            return f"{self.registry}{repository}:{self.values.get('FOG_TASKS_VERSION', self.version)}"
+            return f"{repository}:{self.values.get('FOG_TASKS_VERSION', self.version)}"
 
         self.report(f"building {self.dockerfile.name}")
-        repository = f"{self.registry}{self.values.get('FOG_TASKS_IMAGE', 'fogactors-app')}"
         latest = f"{repository}:latest"
         self._build(
             self.dockerfile, self.folder, "--tag", latest, "--build-arg", f"{BASE_ARGUMENT}={self.base}", *options
@@ -140,15 +138,20 @@ class Images:
                 f"{self.dockerfile.name} does not use the build argument {BASE_ARGUMENT}; run `fogactors deploy init` "
                 "to create a Dockerfile that does, or set FOG_TASKS_IMAGE and FOG_TASKS_VERSION to deploy another image"
             )
-        ignore = self.folder / ".dockerignore"
-        patterns = ignore.read_text(errors="replace").split() if ignore.exists() else []
-        for path in private:
-            if path.exists() and path.resolve().is_relative_to(self.folder.resolve()):
-                relative = path.resolve().relative_to(self.folder.resolve())
-                if not _is_ignored(relative, patterns):
-                    raise ConfigError(
-                        f"{relative} contains secrets and could be copied to the image; add it to {ignore}"
-                    )
+        folder = self.folder.resolve()
+        paths = [path.resolve() for path in private if path.exists()]
+        inside = [path.relative_to(folder) for path in paths if path.is_relative_to(folder)]
+        # BuildKit prefers the second file, and the classic builder ignores it.
+        specific = self.folder / f"{self.dockerfile.name}.dockerignore"
+        for ignore in (self.folder / ".dockerignore", *filter(Path.exists, [specific])):
+            lines = ignore.read_text(errors="replace").splitlines() if ignore.exists() else []
+            for path in inside:
+                if not _is_ignored(path, lines):
+                    raise ConfigError(f"{path} contains secrets and could be copied to the image; add it to {ignore}")
+
+    @property
+    def _own_dockerfile(self) -> Path | None:
+        return next((self.folder / name for name in DOCKERFILES if (self.folder / name).is_file()), None)
 
     def _name(self, image: str) -> str:
         return f"{self.registry}{image}:{self.version}"
@@ -211,16 +214,23 @@ class Images:
         }
 
 
-def _is_ignored(path: Path, patterns: Sequence[str]) -> bool:
-    """Return whether `.dockerignore` excludes a path. The last pattern that matches it or a parent applies."""
-    candidates = [part.as_posix() for part in (path, *path.parents[:-1])]
+def _is_ignored(path: Path, lines: Sequence[str]) -> bool:
+    """Return whether the lines of `.dockerignore` exclude a path. The last pattern that matches it applies."""
     is_ignored = False
-    for line in patterns:
-        pattern = line.removeprefix("!").removeprefix("./").strip("/")
-        forms = (pattern, pattern.removeprefix("**/"))
-        if any(fnmatchcase(candidate, form) for candidate in candidates for form in forms):
+    for line in map(str.strip, lines):
+        pattern = PurePosixPath(line.removeprefix("!").lstrip("/")).parts
+        if pattern and not line.startswith("#") and _matches(path.parts, pattern):
             is_ignored = not line.startswith("!")
     return is_ignored
+
+
+def _matches(parts: Sequence[str], pattern: Sequence[str]) -> bool:
+    """Return whether the pattern matches the path or one of its parents. Only `**` matches across directories."""
+    if not pattern:
+        return True
+    if pattern[0] == "**":
+        return any(_matches(parts[start:], pattern[1:]) for start in range(len(parts)))
+    return bool(parts) and fnmatchcase(parts[0], pattern[0]) and _matches(parts[1:], pattern[1:])
 
 
 def _files(folder: Path) -> Iterator[tuple[str, bytes]]:

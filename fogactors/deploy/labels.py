@@ -286,7 +286,7 @@ def _held(key: str, node: SwarmNode, chosen: Mapping[str, SwarmNode]) -> bool:
 
 
 def apply_labels(docker: Docker, changes: Sequence[LabelChange]) -> None:
-    """LabelChange the labels in the swarm. Raises `DockerFailed`."""
+    """Apply the label changes. Raises `DockerFailed`."""
     for change in changes:
         words = [word for key, value in change.add.items() for word in ("--label-add", f"{key}={value}")]
         words += [word for key in change.remove for word in ("--label-rm", key)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Hashable, Iterator, Mapping
+from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final, cast
@@ -17,7 +18,19 @@ import yaml
 
 from fogactors.deploy.dotenv import expand
 from fogactors.deploy.env import read_env
-from fogactors.deploy.stack import BUILT_IN, SECTIONS, SLOT, Document, Stack, table, without_extensions
+from fogactors.deploy.secrets import RESERVED
+from fogactors.deploy.stack import (
+    BUILT_IN,
+    DATA_VOLUMES,
+    SECTIONS,
+    SERVERS,
+    SLOT,
+    Document,
+    Stack,
+    table,
+    with_defaults,
+    without_extensions,
+)
 from fogactors.errors import ConfigError
 
 IMAGE: Final = "FOG_IMAGE"
@@ -70,7 +83,7 @@ _ComposeLoader.add_constructor("tag:yaml.org,2002:timestamp", _ComposeLoader.con
 # -- read
 
 
-def read_override(path: Path, env_file: Path) -> Document:
+def read_override(path: Path) -> Document:
     """Return the file's contents in long syntax, with absolute paths. Raises `ConfigError`."""
     try:
         content: Any = yaml.load(path.read_bytes(), _ComposeLoader)  # noqa: S506 - this is a SafeLoader
@@ -92,7 +105,8 @@ def read_override(path: Path, env_file: Path) -> Document:
             if "file" in definition:
                 definition["file"] = str(folder / Path(str(definition["file"])).expanduser())
         for name, service in document["services"].items():
-            document["services"][name] = _long_syntax(service, f"services.{name}", folder, env_file)
+            document["services"][name] = _long_syntax(service, f"services.{name}", folder)
+        _reject_reserved_names(document)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
     return document
@@ -112,17 +126,23 @@ def _list(value: Any, where: str) -> list[Any]:
     return cast("list[Any]", value)
 
 
-def _long_syntax(service: Document, where: str, folder: Path, env_file: Path) -> Document:
+def _long_syntax(service: Document, where: str, folder: Path) -> Document:
     for key, advice in _UNSUPPORTED.items():
         if key in service:
             raise ConfigError(f"{where}.{key}: Docker Swarm does not support this option; {advice}")
     service = without_extensions(service)
+    for key in service.keys() & {"deploy", "healthcheck", "logging"}:
+        service[key] = _mapping(service[key], f"{where}.{key}")
+    for key in service.keys() & {"ports", "networks"}:
+        if not (key == "networks" and isinstance(service[key], dict)):
+            _list(service[key], f"{where}.{key}")
     for key in ("environment", "labels"):
         if key in service:
             service[key] = _assignments(service[key], f"{where}.{key}")
     if "env_file" in service:
-        from_files = _read_env_files(service.pop("env_file"), f"{where}.env_file", folder, env_file)
-        service["environment"] = from_files | table(service, "environment")
+        files = service["env_file"]
+        files = [files] if isinstance(files, str) else _list(files, f"{where}.env_file")
+        service["env_file"] = [str(folder / str(file)) for file in files]
     for key in service.keys() & {"secrets", "configs"}:
         service[key] = [_reference(entry, f"{where}.{key}") for entry in _list(service[key], f"{where}.{key}")]
     if "volumes" in service:
@@ -142,20 +162,19 @@ def _assignments(value: Any, where: str) -> Document:
     return assignments
 
 
-def _read_env_files(files: Any, where: str, folder: Path, env_file: Path) -> dict[str, str]:
-    """Return the variables in the files, so that a change to one of them counts as a change to the service."""
-    variables: dict[str, str] = {}
-    for file in [files] if isinstance(files, str) else _list(files, where):
-        path = folder / str(file)
-        if path.resolve() == env_file.resolve():
+def _reject_reserved_names(document: Document) -> None:
+    """Raise `ConfigError` if a name that is common in Compose files would take over a part of the stack."""
+    for key in sorted(document["secrets"].keys() & RESERVED):
+        raise ConfigError(f"secrets.{key}: the stack has its own secret with this name; choose another name")
+    for name, service in document["services"].items():
+        if name in SERVERS and "image" in service:
             raise ConfigError(
-                f"{where}: {file} contains the passwords of all users; pass single variables instead, as in "
-                "`environment: [DATABASE_URL]`"
+                f"services.{name}: this is one of the stack's own servers, so its image cannot be replaced; to add a "
+                "server for your application, choose another name"
             )
-        if not path.is_file():
-            raise ConfigError(f"{where}: there is no file {file}")
-        variables |= {name: value.replace("$", "$$") for name, value in read_env(path, complete=lambda _: True).items()}
-    return variables
+        for section, key in references(service):
+            if section == "volumes" and key in DATA_VOLUMES:
+                raise ConfigError(f"services.{name}: the volume {key} belongs to the stack; choose another name")
 
 
 def _reference(entry: Any, where: str) -> Document:
@@ -185,42 +204,134 @@ def _parse_mount(text: str, where: str) -> Document:
             raise ConfigError(f"{where}: expected SOURCE:TARGET or SOURCE:TARGET:ro, got {text!r}")
 
 
-def variables_in(document: Document) -> set[str]:
-    """Return the names of the variables that the document refers to or passes on."""
-    names = {name for name in _REFERENCE.findall(json.dumps(document)) if name}
+def variables_in(document: object) -> set[str]:
+    """Return the names of the variables that a document refers to."""
+    return {name for name in _REFERENCE.findall(json.dumps(document)) if name}
+
+
+def passed_variables(document: Document) -> set[str]:
+    """Return the names of the variables that services, secrets and configs take without referring to them."""
+    names: set[str] = set()
     for service in table(document, "services").values():
         names |= {name for name, value in table(service, "environment").items() if value is None}
+    for definition in (*table(document, "secrets").values(), *table(document, "configs").values()):
+        if "environment" in definition:
+            names.add(str(definition["environment"]))
     return names
+
+
+# -- expand
+
+
+@dataclass(slots=True)
+class Expansion:
+    """The expansion of the override file's variables by the rules of Compose.
+
+    `docker stack deploy` gets some expressions wrong, such as `${A:?must be non-empty}` and `${A:-${B}}`. Each value
+    is therefore expanded here, and replaced with one numbered variable. Docker converts that to the option's type.
+
+    Args:
+        available: The variables that the file can use.
+        env_file: The stack's `.env`, which services must not receive.
+        values: The value of each numbered variable.
+    """
+
+    available: Mapping[str, str]
+    env_file: Path
+    values: dict[str, str] = field(default_factory=dict[str, str])
+
+    def apply(self, document: Document) -> Document:
+        """Return the document with numbered variables, and with each `env_file` inlined. Raises `ConfigError`."""
+        services: Document = {}
+        for name, service in table(document, "services").items():
+            others = {key: value for key, value in service.items() if key not in ("environment", "env_file")}
+            services[name] = self._replaced(others, f"services.{name}")
+            if environment := self._environment(service, f"services.{name}"):
+                services[name]["environment"] = environment
+        sections = {key: self._replaced(value, key) for key, value in document.items() if key != "services"}
+        return sections | {"services": services}
+
+    def _environment(self, service: Document, where: str) -> Document:
+        # Swarm treats the value of a variable as a template, in which `{{` starts an expression.
+        literal = {name: _without_template(value) for name, value in self.available.items()}
+        environment: Document = {}
+        for file in map(Path, service.get("env_file", ())):
+            for name, value in self._read(file, f"{where}.env_file").items():
+                environment[name] = self._numbered(_without_template(value), f"{where}.env_file")
+        for name, value in table(service, "environment").items():
+            if value is not None:
+                environment[name] = self._replaced(value, f"{where}.environment.{name}", literal)
+            elif name in literal:
+                environment[name] = self._numbered(literal[name], f"{where}.environment.{name}")
+        return environment
+
+    def _read(self, file: Path, where: str) -> dict[str, str]:
+        if file.resolve() == self.env_file.resolve():
+            raise ConfigError(
+                f"{where}: {file.name} contains the passwords of all users; pass individual variables, as in "
+                "`environment: [DATABASE_URL]`"
+            )
+        if not file.is_file():
+            raise ConfigError(f"{where}: {file} does not exist")
+        return read_env(file, complete=lambda _: True)
+
+    def _replaced(self, value: Any, where: str, variables: Mapping[str, str] | None = None) -> Any:
+        if isinstance(value, list):
+            return [self._replaced(item, where) for item in cast("list[Any]", value)]
+        if isinstance(value, dict):
+            return {key: self._replaced(item, f"{where}.{key}") for key, item in cast("Document", value).items()}
+        if not isinstance(value, str) or "$" not in value:
+            return value
+        try:
+            return self._numbered(expand(value, variables or self.available), where)
+        except ValueError as error:  # Docker would substitute an empty string for an unset variable.
+            raise ConfigError(f"{where}: cannot expand {value!r}: {error}; set it in {self.env_file}") from None
+
+    def _numbered(self, value: str, where: str) -> str:
+        if re.search(r"[\0\ud800-\udfff]", value):
+            raise ConfigError(f"{where}: the value is not valid UTF-8 text")
+        name = f"FOG_VALUE_{len(self.values)}"
+        self.values[name] = value
+        return f"${{{name}}}"
+
+
+def _without_template(text: str) -> str:
+    return text.replace("{{", '{{"{{"}}')
 
 
 # -- complete
 
 
-def defaults_for(override: Document, base: Stack) -> Document:
-    """Return the document that precedes the override file, with the defaults of the services that it adds."""
+def completed(override: Document, base: Stack, replicas: Mapping[str, int]) -> Document:
+    """Return the override file with the defaults of the services that it adds, and with the scaled replica counts.
+
+    An added service is thus defined in only one document. Docker's merge would drop some of its ports and secrets.
+    """
     model = base.services[_MODEL]
-    services: Document = {}
-    for name, service in table(override, "services").items():
-        if name in base.services:
-            continue
-        defaults: Document = {}
-        for key in ("logging", "networks"):
-            if key not in service:
-                defaults[key] = model[key]
-        if service.get("image") == f"${{{IMAGE}}}" and "entrypoint" in service and "healthcheck" not in service:
-            defaults["healthcheck"] = {"disable": True}  # The image's check works only for fogactors processes.
-        if user := table(service, "environment").get(USER):
-            defaults |= _client(name, str(user), model, base)
-        services[name] = defaults
-    return {"services": services}
+    expanded = Stack(base.name, (override,), base.variables).services
+    services = table(override, "services")
+    for name in services.keys() - base.services.keys():
+        services[name] = with_defaults(services[name], _defaults(name, expanded[name], model, base))
+    for name, count in replicas.items():
+        is_specified = table(services, name, "deploy").keys() & {"replicas", "mode"}
+        if not is_specified and (name in services or name in base.services):
+            services[name] = with_defaults(table(services, name), {"deploy": {"replicas": count}})
+    return override | {"services": services}
+
+
+def _defaults(name: str, service: Document, model: Document, base: Stack) -> Document:
+    defaults = {key: model[key] for key in ("logging", "networks") if key not in service}
+    if service.get("image") == base.variables[IMAGE] and "entrypoint" in service and "healthcheck" not in service:
+        defaults["healthcheck"] = {"disable": True}  # The image's check works only for fogactors processes.
+    if user := table(service, "environment").get(USER):
+        defaults |= _client(name, str(user), model, base)
+    return defaults
 
 
 def _client(name: str, user: str, model: Document, base: Stack) -> Document:
     """Return the options with which a service connects to the brokers and Redis as `user`. Raises `ConfigError`."""
     if f"{user}_password" not in base.definitions("secrets"):
-        raise ConfigError(
-            f"{name}: {USER}: the stack has no user {user}; use submitter for a client, or worker3 for a worker"
-        )
+        raise ConfigError(f"{name}: {USER}: the stack has no user {user}; use submitter for a client")
     environment = {key: value for key, value in model["environment"].items() if key.startswith(_CONNECTION)}
     prefix = f"FOGACTORS_USERS__{user.upper()}__"
     environment[f"{prefix}PASSWORD_FILE"] = f"/run/secrets/{user}_password"
@@ -238,21 +349,6 @@ def _client(name: str, user: str, model: Document, base: Stack) -> Document:
 
 
 # -- check
-
-
-def unset_variables(value: Any, variables: Mapping[str, str], where: str = "") -> Iterator[str]:
-    """Describe each reference to a variable that is not set. Docker would substitute an empty string."""
-    if isinstance(value, str):
-        try:
-            expand(value, variables)
-        except ValueError as error:
-            yield f"{where}: cannot expand {value!r}: {error}"
-    elif isinstance(value, list):
-        for item in cast("list[Any]", value):
-            yield from unset_variables(item, variables, where)
-    elif isinstance(value, dict):
-        for key, item in cast("Document", value).items():
-            yield from unset_variables(item, variables, f"{where}.{key}".lstrip("."))
 
 
 def mistakes(stack: Stack) -> Iterator[str]:
@@ -299,7 +395,7 @@ def _invalid_deploy_options(name: str, stack: Stack) -> Iterator[str]:
     reservations = stack.resources(name, "reservations")
     for unit, limit, reservation in zip(("cores", "MiB"), limits, reservations, strict=True):
         if 0 < limit < reservation:
-            yield f"the limit of {limit:g} {unit} is less than the reservation of {reservation:g}; also lower that"
+            yield f"the limit of {limit:g} {unit} is less than the reservation of {reservation:g}; lower the reservation"
     deploy = table(stack.services[name], "deploy")
     choices = {
         "mode": (deploy.get("mode"), ("replicated", "global")),

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from fogactors.deploy.docker import has_failed, replicas_of
-from fogactors.deploy.override import references
-from fogactors.deploy.stack import SLOT, Document, Stack, table
+from fogactors.deploy.override import host_ports, references, uses_routing_mesh
+from fogactors.deploy.stack import SINGLE, SLOT, Document, Stack, table
 
 LABEL: Final = "fogactors.definition"
 
@@ -36,8 +36,9 @@ class ServiceChange:
 def plan_changes(stack: Stack, deployed: Mapping[str, Document]) -> list[ServiceChange]:
     """Return the changes. `deployed` contains the output of `docker inspect` for each existing service."""
     changes = [_change(stack, name, deployed.get(name)) for name in stack.services]
-    # A service without the label was not created by `fogactors deploy`.
-    obsolete = [name for name, service in deployed.items() if name not in stack.services and _digests_in(service)]
+    # Any other service without the label was not created by `fogactors deploy`.
+    ours = [name for name, service in deployed.items() if name == SINGLE or _digests_in(service)]
+    obsolete = [name for name in ours if name not in stack.services]
     return [change for change in changes if change] + [ServiceChange(name, "remove") for name in obsolete]
 
 
@@ -62,18 +63,51 @@ def digests(stack: Stack, name: str) -> dict[str, str]:
     service = stack.services[name]
     parts: dict[str, Any] = dict(service)
     parts["deploy"] = {key: value for key, value in table(service, "deploy").items() if key != "replicas"}
-    parts["environment"] = {
-        key: stack.variables.get(key) if value is None else value
-        for key, value in table(service, "environment").items()
-    }
     for section, key in references(service):
         parts[f"{section.removesuffix('s')} {key}"] = stack.definitions(section).get(key)
     return {part: _digest(value) for part, value in parts.items()}
 
 
-def labels_for(stack: Stack) -> Document:
-    """Return the document that adds the label to each service."""
-    return {"services": {name: {"labels": {LABEL: json.dumps(digests(stack, name))}} for name in stack.services}}
+def labeled(stack: Stack) -> Stack:
+    """Return the stack with the label on each service, in the last document."""
+    *earlier, last = stack.documents
+    services = table(last, "services")
+    for name in stack.services:
+        labels = table(services, name, "labels") | {LABEL: json.dumps(digests(stack, name))}
+        services[name] = table(services, name) | {"labels": labels}
+    return replace(stack, documents=(*earlier, last | {"services": services}))
+
+
+def impossible_changes(stack: Stack, deployed: Mapping[str, Document]) -> Iterator[str]:
+    """Describe each change that Docker would reject or ignore while the stack is running."""
+    for name in stack.services.keys() & deployed.keys():
+        if (stack.replicas(name) is None) != (replicas_of(deployed[name]) is None):
+            yield f"Docker cannot change the mode of {name}; run `docker service rm {stack.name}_{name}` first"
+        wanted = digests(stack, name)
+        for part, digest in _digests_in(deployed[name]).items():
+            if part.startswith("network ") and wanted.get(part, digest) != digest:
+                yield f"Docker cannot change the {part} while it is in use; run `fogactors deploy down` first"
+
+
+def is_displaced(obsolete: Document, stack: Stack) -> bool:
+    """Return whether an obsolete service holds a volume or a port that a service of the stack needs."""
+    volumes = {mount.get("Source") for mount in _container(obsolete).get("Mounts") or () if not mount.get("ReadOnly")}
+    ports = {port.get("PublishedPort") for port in table(obsolete, "Spec", "EndpointSpec").get("Ports") or ()}
+    for service in stack.services.values():
+        if ports.intersection(host_ports(service)) or (ports and uses_routing_mesh(service)):
+            return True
+        if any(_source(mount, stack) in volumes for mount in service.get("volumes") or () if mount.get("source")):
+            return True
+    return False
+
+
+def _source(mount: Document, stack: Stack) -> str:
+    """Return the path or the volume's name in Docker."""
+    key = mount["source"]
+    volume = stack.definitions("volumes").get(key)
+    if volume is None:
+        return key
+    return volume.get("name", key if volume.get("external") else f"{stack.name}_{key}")
 
 
 def scaled_replicas(deployed: Mapping[str, Document]) -> dict[str, int]:

@@ -18,8 +18,8 @@ from fogactors.deploy import BUNDLED
 from fogactors.deploy.certs import require_names, require_unexpired
 from fogactors.deploy.docker import Docker, DockerFailed
 from fogactors.deploy.dotenv import expand
-from fogactors.deploy.env import LOGINS, PASSWORDS, PREFIX, read_env
-from fogactors.deploy.override import IMAGE, USER, mistakes, read_override, unset_variables, variables_in
+from fogactors.deploy.env import read_env
+from fogactors.deploy.override import IMAGE, USER, Expansion, mistakes, passed_variables, read_override, variables_in
 from fogactors.deploy.release import ApplicationVersion, Release
 from fogactors.deploy.secrets import (
     CERTIFICATES,
@@ -32,7 +32,7 @@ from fogactors.deploy.secrets import (
     variable,
     versioned,
 )
-from fogactors.deploy.stack import EXECUTORS, PAYLOADS_URL, Document, Layout, Stack, bundled_stack, table
+from fogactors.deploy.stack import EXECUTORS, Document, Layout, Stack, bundled_stack, table
 from fogactors.errors import ConfigError
 from fogactors.roles.cluster.applied import file_fingerprint
 from fogactors.runtime.config.check import check
@@ -42,7 +42,7 @@ from fogactors.runtime.workers.parent import EXIT_MARGIN_S
 OVERRIDE_FILE: Final = "stack.override.yml"
 
 _SECTIONS: Final[Mapping[str, Kind]] = {"secrets": "secret", "configs": "config"}
-_APPLICATION_PREFIX: Final = "FOG_TASKS_"
+_APPLICATION_VARIABLES: Final = ("FOG_TASKS_SERVICE", "FOG_TASKS_MODULES")
 _USER_PASSWORD: Final = re.compile(r"FOGACTORS_USERS__(\w+)__PASSWORD")
 _SECONDS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _NO_ENGINE: Final = "no-engine.sock"
@@ -71,14 +71,17 @@ class Project:
     def override(self) -> Document:
         if self.override_file is None and not self._override_path.exists():
             return {}
-        return read_override(self._override_path, self.env_file)
+        return read_override(self._override_path)
 
     @property
     def private_files(self) -> list[Path]:
         """The files that must stay out of the application's image."""
         secrets = [Path(secret["file"]) for secret in table(self.override, "secrets").values() if "file" in secret]
+        services = table(self.override, "services").values()
+        env_files = [Path(file) for service in services for file in service.get("env_file", ())]
         copies = sorted(self.env_file.parent.glob(f"{self.env_file.name}.bak*"))
-        return [self.env_file, *copies, self.certs / "ca.key", self.certs / "server.key", Path("backups"), *secrets]
+        keys = [self.certs / "ca.key", self.certs / "server.key"]
+        return [self.env_file, *copies, *keys, Path("backups"), *secrets, *env_files]
 
     def release(self, version: str, image: str) -> tuple[Release, list[VersionedFile]]:
         """Return the release, and the secrets and configs that it needs.
@@ -92,9 +95,10 @@ class Project:
         """
         bundled = bundled_stack(self.name, self.values, self.layout)
         files = self._passwords_and_certificates(bundled)
+        used = variables_in(bundled.documents) - {IMAGE, *_APPLICATION_VARIABLES}
         variables = {
             **bundled.variables,
-            **{name: value for name, value in self.values.items() if _is_stack_variable(name)},
+            **{name: value for name, value in self.values.items() if name in used},
             **{variable(file.key): file.name for file in files},
             "FOG_VERSION": version,
         }
@@ -138,26 +142,23 @@ class Project:
         """Return the application, and add its secrets and configs to `files`."""
         path = self._settings_path
         cluster = msgspec.structs.replace(self._settings.cluster, node="any")
-        own = {name: value for name, value in self.values.items() if name.startswith(_APPLICATION_PREFIX)}
+        own = {name: self.values[name] for name in _APPLICATION_VARIABLES if name in self.values}
         own[IMAGE] = image
         own["FOG_CLUSTER_SETTINGS"] = hashlib.sha256(msgspec.json.encode(cluster)).hexdigest()[:8]
 
-        available = {**self._user_variables(), **own, **stack_variables}
-        for text in unset_variables(self.override, available):
-            raise ConfigError(f"{self._override_path}: {text}; set it in {self.env_file}")
+        available = {**self._user_variables(), **stack_variables, **own}
         configs = table(self.override, "configs") | {"actors_toml": {"file": str(path)}}
-        override = self._with_versioned_files(self.override | {"configs": configs}, available, files)
-        used = variables_in(override) & available.keys() - stack_variables.keys()
-        variables = own | {name: available[name] for name in sorted(used)}
-        return ApplicationVersion(override, variables, file_fingerprint(path.read_bytes()))
+        expansion = Expansion(available, self.env_file)
+        try:
+            override = self._with_versioned_files(self.override | {"configs": configs}, available, files)
+            override = expansion.apply(override)
+        except ConfigError as error:
+            raise ConfigError(f"{self._override_path}: {error}") from None
+        return ApplicationVersion(override, own | expansion.values, file_fingerprint(path.read_bytes()))
 
     def _user_variables(self) -> dict[str, str]:
         """Return the variables that the override file can use. As in Compose, the environment takes precedence."""
-        used = variables_in(self.override)
-        for section in _SECTIONS:
-            used |= {
-                str(entry["environment"]) for entry in table(self.override, section).values() if "environment" in entry
-            }
+        used = variables_in(self.override) | passed_variables(self.override)
         return {**read_env(self.env_file, complete=used.__contains__), **self.values, **os.environ}
 
     def _with_versioned_files(
@@ -169,7 +170,7 @@ class Project:
             result[section] = table(document, section)
             for key, definition in table(document, section).items():
                 if not definition.get("external"):
-                    content = _content(definition, variables, f"{self._override_path}: {section}.{key}")
+                    content = _content(definition, variables, f"{section}.{key}")
                     files.append(versioned(kind, self.name, key, content, self.values))
                     result[section][key] = {"external": True, "name": files[-1].name}
         return result
@@ -194,7 +195,7 @@ class Project:
                     "from the file that `fogactors deploy path settings` shows"
                 )
 
-        # The files exist only in the container, and so does the password of the service's user.
+        # The secret files, including the user's password, exist only in the container.
         known = {key: value for key, value in environment.items() if not key.endswith("_FILE") and key != USER}
         settings = self._load_settings(known)
         for finding in check(settings):
@@ -217,28 +218,23 @@ class Project:
             )
 
 
-def _is_stack_variable(name: str) -> bool:
-    if name in PASSWORDS or name in (PAYLOADS_URL, IMAGE) or name.startswith(_APPLICATION_PREFIX):
-        return False
-    return name in LOGINS or name.startswith(PREFIX)
-
-
 def _content(definition: Document, variables: Mapping[str, str], where: str) -> bytes:
     """Return the contents of a secret or config. The Compose specification defines the three sources."""
     if unknown := definition.keys() - {"file", "environment", "content", "name"}:
         raise ConfigError(f"{where}: unsupported option {min(unknown)}; use file, environment, content or external")
-    if "file" in definition:
-        path = Path(expand(definition["file"], variables))
-        try:
-            content = path.read_bytes()
-        except OSError as error:
-            raise ConfigError(f"{where}: cannot read {path}: {error.strerror}") from None
-    elif "environment" in definition:
-        content = variables.get(str(definition["environment"]), "").encode()
-        if not content:
-            raise ConfigError(f"{where}: the variable {definition['environment']} is not set; set it in .env")
-    else:
-        content = expand(str(definition.get("content", "")), variables).encode()
+    try:
+        if "file" in definition:
+            content = Path(expand(definition["file"], variables)).read_bytes()
+        elif "environment" in definition:
+            content = os.fsencode(expand(f"${{{definition['environment']}}}", variables))
+        else:
+            content = os.fsencode(expand(str(definition.get("content", "")), variables))
+    except OSError as error:
+        raise ConfigError(f"{where}: cannot read {error.filename}: {error.strerror}") from None
+    except ValueError as error:
+        raise ConfigError(f"{where}: {error}; set it in .env") from None
+    if not content and "environment" in definition:
+        raise ConfigError(f"{where}: {definition['environment']} is empty; set it in .env")
     if not 0 < len(content) < 500 * 1024:
         raise ConfigError(f"{where}: has {len(content)} bytes, but Docker requires between 1 byte and 500 KiB")
     return content

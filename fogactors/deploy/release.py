@@ -17,12 +17,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.deploy.docker import Docker
-from fogactors.deploy.override import defaults_for
+from fogactors.deploy.override import completed
 from fogactors.deploy.secrets import VersionedFile, create
 from fogactors.deploy.stack import Document, Stack, table
 
 KEPT: Final = 5
-"""The number of applications in the history."""
+"""The maximum number of application versions in the history."""
 
 
 class ApplicationVersion(Struct, frozen=True):
@@ -30,7 +30,7 @@ class ApplicationVersion(Struct, frozen=True):
 
     Attributes:
         override: The override file, to which the config for `actors.toml` has been added.
-        variables: The name of the image, and the variables that the override file uses.
+        variables: The name of the image, and the expanded values of the override file.
         settings: The fingerprint of `actors.toml`, which a sentinel publishes once it has applied the file.
     """
 
@@ -56,19 +56,16 @@ class Release(Struct, frozen=True):
     def stack(self, replicas: Mapping[str, int] | None = None) -> Stack:
         """Return the stack. `replicas` are the counts for services whose override does not specify one."""
         variables = self.application.variables | self.variables
-        override = self.application.override
         base = Stack(self.name, self.documents, variables)
-        known = {*base.services, *table(override, "services")}
-        scaled = {name: {"deploy": {"replicas": count}} for name, count in (replicas or {}).items() if name in known}
-        documents = (*self.documents, defaults_for(override, base), {"services": scaled}, override)
-        return Stack(self.name, documents, variables)
+        override = completed(self.application.override, base, replicas or {})
+        return Stack(self.name, (*self.documents, override), variables)
 
     def with_application(self, application: ApplicationVersion) -> Release:
         return replace(self, application=application)
 
 
 class ReleaseHistory(Struct, frozen=True):
-    """The release that was deployed last, even if it failed, and the applications that have started, oldest first."""
+    """The release that was deployed last, even if it failed, and the application versions that worked, oldest first."""
 
     current: Release
     succeeded: tuple[ApplicationVersion, ...] = ()
@@ -98,7 +95,7 @@ class ReleaseHistory(Struct, frozen=True):
 
 def read_history(docker: Docker, stack: str) -> ReleaseHistory | None:
     """Return the stack's history, or `None` if it has none that this version can read. Raises `DockerFailed`."""
-    configs = docker.inspect("config", *_history_configs(docker, stack))
+    configs = docker.inspect("config", *history_configs(docker, stack))
     if not configs:
         return None
     newest = max(configs, key=lambda config: config["Version"]["Index"])
@@ -114,9 +111,10 @@ def write_history(docker: Docker, history: ReleaseHistory) -> None:
     content = msgspec.json.encode(history)
     name = f"{stack}_history_{hashlib.sha256(content).hexdigest()[:12]}"
     create(docker, stack, [VersionedFile("config", "history", name, content)])
-    if older := [other for other in _history_configs(docker, stack) if other != name]:
+    if older := [other for other in history_configs(docker, stack) if other != name]:
         docker.run("config", "rm", *older)
 
 
-def _history_configs(docker: Docker, stack: str) -> list[str]:
+def history_configs(docker: Docker, stack: str) -> list[str]:
+    """Return the names of the configs that hold the history. They change whenever the history does."""
     return sorted(name for name in docker.names("config") if name.rpartition("_")[0] == f"{stack}_history")

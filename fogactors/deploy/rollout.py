@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final
 
 from fogactors.deploy.docker import (
@@ -19,21 +19,24 @@ from fogactors.deploy.docker import (
     wait_converged,
 )
 from fogactors.deploy.override import IMAGE
-from fogactors.deploy.plan import ServiceChange, plan_changes, scaled_replicas
-from fogactors.deploy.release import ApplicationVersion, Release, ReleaseHistory, write_history
+from fogactors.deploy.plan import ServiceChange, impossible_changes, is_displaced, plan_changes, scaled_replicas
+from fogactors.deploy.release import ApplicationVersion, Release, ReleaseHistory, history_configs, write_history
 from fogactors.deploy.servers import ServerUpdate
-from fogactors.deploy.services import deploy
-from fogactors.deploy.stack import BUILT_IN, EXECUTORS, SETTINGS, SINGLE, Document, Stack
+from fogactors.deploy.services import deploy, remove
+from fogactors.deploy.stack import BUILT_IN, EXECUTORS, SETTINGS, Document, Stack
+from fogactors.errors import ConfigError
 
 _CRASHES: Final = 3
 """The number of failed containers after which a service counts as unable to start."""
+_NEW_SERVICE_POLLS: Final = 10
+"""The number of queries, about a second apart, that an added service must pass. It may have no health check."""
 _LOG_LINES: Final = 40
 _LOG_FIELDS: Final = ("ts", "node", "role", "pid", "logger")
 """The fields of a JSON log record that are omitted when the record is shown as the cause of a failure."""
 
 
 class ApplicationFailed(DockerFailed):
-    """An error that means that a service other than a broker or Redis did not start."""
+    """A startup failure of a service other than a broker or Redis."""
 
 
 @dataclass(frozen=True)
@@ -62,31 +65,46 @@ class Rollout:
         return plan_changes(self.stack, self.deployed)
 
     def check(self) -> None:
-        """Raise `ConfigError` if it is unsafe to change the servers in this way."""
+        """Raise `ConfigError` if a change is impossible or unsafe."""
+        for text in impossible_changes(self.stack, self.deployed):
+            raise ConfigError(text)
         self._servers.check()
 
     def run(self) -> None:
         """Apply the changes.
 
         Raises:
-            ApplicationFailed: One of the services after the servers did not start.
-            DockerFailed: Another step failed. The services of the later steps are unchanged.
+            ApplicationFailed: A service other than a broker or Redis did not start.
+            DockerFailed: Another step failed, or another deployment has started. The later steps are not applied.
         """
-        self._servers.release_volume()
-        if not self.step_s:
-            deploy(self.docker, self.stack, self.stack.services)
-        else:
-            self._update([SETTINGS])
-            self._servers.run()
-            if any(change.service == SETTINGS for change in self.changes):
-                self._servers.wait_settings(self.release.application.settings)
-            for group in self._groups():
-                self._update(group)
+        history = history_configs(self.docker, self.stack.name)
+        obsolete = [change.service for change in self.changes if change.action == "remove"]
+        # A renamed database must not run alongside its replacement, on the same volume.
+        displaced = [name for name in obsolete if is_displaced(self.deployed[name], self.stack)]
+        for name in displaced:
+            self.report(f"stopping {name}, because another service needs its volume or port")
+            remove(self.docker, self.stack.name, name, self.deployed[name])
 
-        for change in self.changes:
-            if change.action == "remove" and change.service != SINGLE:
-                self.report(f"removing {change.service}; its volumes are kept")
-                self.docker.run("service", "rm", f"{self.stack.name}_{change.service}")
+        for step in self._steps():
+            if history_configs(self.docker, self.stack.name) != history:
+                raise DockerFailed("another deployment of this stack has started, so this one has stopped")
+            step()
+
+        for name in obsolete:
+            if name not in displaced:
+                self.report(f"removing {name}; its volumes are kept")
+                self.docker.run("service", "rm", f"{self.stack.name}_{name}")
+
+    def _steps(self) -> Iterator[Callable[[], None]]:
+        if not self.step_s:
+            yield partial(deploy, self.docker, self.stack, self._pending)
+            return
+        yield partial(self._update, [SETTINGS])
+        yield self._servers.run
+        if any(change.service == SETTINGS for change in self.changes):
+            yield partial(self._servers.wait_settings, self.release.application.settings)
+        for group in self._groups():
+            yield partial(self._update, group)
 
     @cached_property
     def _pending(self) -> list[str]:
@@ -96,7 +114,7 @@ class Rollout:
 
     @cached_property
     def _servers(self) -> ServerUpdate:
-        is_rolling = bool(self.deployed and self.step_s) and not self.all_at_once
+        is_rolling = bool(self.deployed) and not self.all_at_once
         return ServerUpdate(self.docker, self.stack, self.deployed, self._pending, self.step_s, self.report, is_rolling)
 
     def _groups(self) -> Iterator[list[str]]:
@@ -123,13 +141,23 @@ class Rollout:
         self.report(f"updating {', '.join(names)}" if self.deployed else f"starting {', '.join(names)}")
         before = service_states(self.docker, self.stack.name)
         earlier = [task for state in before for task in state.failures]
-        # A host may stay down for a long time, which is no reason to roll back the other services.
+        # A host can be down for a long time, so its services must not trigger a rollback.
         stranded = [state.name for state in before if state.lacks_host]
         awaited = [name for name in names if name not in stranded]
+        # Docker monitors an updated service, but not a new one.
+        has_new = any(name not in self.deployed and name not in BUILT_IN for name in names)
+        polls = _NEW_SERVICE_POLLS if has_new else 1
         try:
             deploy(self.docker, self.stack, names)
             wait_converged(
-                self.docker, self.stack.name, awaited, self.step_s, self.report, crashes=_CRASHES, earlier=earlier
+                self.docker,
+                self.stack.name,
+                awaited,
+                self.step_s,
+                self.report,
+                crashes=_CRASHES,
+                earlier=earlier,
+                polls=polls,
             )
         except DockerFailed as error:
             with suppress(DockerFailed):
@@ -173,8 +201,8 @@ def deploy_release(
     """Run a rollout, record it, and return the new history. If the application fails, restore the last one that worked.
 
     Args:
-        working: The applications that have started, oldest first.
-        after: The applications that remain in the history if the rollout succeeds. Defaults to `working`.
+        working: The application versions that started successfully, oldest first.
+        after: For a rollback, the application versions that remain in the history once it has succeeded.
 
     Raises:
         DockerFailed: The rollout failed. The message states whether it was rolled back.
@@ -182,7 +210,9 @@ def deploy_release(
     docker = rollout.docker
     release = rollout.release
     history = ReleaseHistory(release, working if after is None else after)
-    write_history(docker, history)  # If this command is interrupted, `rollback` returns to the last working release.
+    # After an interruption, `rollback` undoes an unfinished `up`, and resumes an unfinished rollback.
+    if after is None:
+        write_history(docker, history)
     try:
         rollout.run()
     except ApplicationFailed as error:
@@ -192,7 +222,7 @@ def deploy_release(
         raise DockerFailed(f"{error}; the release was rolled back") from error
     if rollout.step_s:
         history = history.after_success()
-        write_history(docker, history)
+    write_history(docker, history)
     return history
 
 

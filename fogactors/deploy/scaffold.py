@@ -32,25 +32,11 @@ FROM ${{{argument}}}
 USER root
 # To install system packages: RUN apt-get update && apt-get install --yes --no-install-recommends PACKAGE
 {install}
+
 USER 10001:10001
 # Only /tmp and /var/tmp are writable.
 ENV HOME=/var/tmp
 CMD {command}
-"""
-_FROM_REQUIREMENTS: Final = """\
-# fogactors is already installed, so its line is skipped.
-COPY requirements*.txt ./
-RUN sed '/fogactors/d' requirements.txt >/tmp/requirements.txt \\
- && pip install --no-cache-dir --requirement /tmp/requirements.txt
-COPY --chown=10001:10001 . .
-"""
-_FROM_PYPROJECT: Final = """\
-# fogactors is already installed, so its line is skipped.
-COPY pyproject.toml ./
-RUN python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\\n")' \\
-    <pyproject.toml | sed '/fogactors/d' >/tmp/requirements.txt \\
- && pip install --no-cache-dir --requirement /tmp/requirements.txt
-COPY --chown=10001:10001 . .
 """
 _SETTINGS: Final = """\
 # The fogactors settings. `fogactors check --values` lists all of them. For example:
@@ -152,14 +138,18 @@ def _write_dockerfile(folder: Path, needs: ApplicationNeeds) -> Iterator[FileOut
     requirements = folder / "requirements.txt"
     pyproject = _read_toml(folder / "pyproject.toml")
     if not requirements.exists() and "dependencies" in pyproject.get("project", {}):
-        install = _FROM_PYPROJECT
+        lines = ["COPY pyproject.toml ./", "RUN install-dependencies pyproject.toml"]
     else:
-        install = _FROM_REQUIREMENTS
-        lines = "".join(f"{line}\n" for line in ("# The packages in your image.", *needs.usage.requirements()))
-        yield _create(requirements, lines, "lists the packages that your code imports; add any others")
+        lines = ["COPY requirements*.txt ./", "RUN install-dependencies requirements.txt"]
+        if (folder / "requirements").is_dir():
+            lines.insert(0, "COPY requirements requirements")
+        text = "".join(f"{line}\n" for line in ("# The packages in your image.", *needs.usage.requirements()))
+        yield _create(requirements, text, "lists the packages that your code imports; add any others")
+    lines.append("COPY --chown=10001:10001 . .")
     if "project" in pyproject and (folder / "src").is_dir():
-        install += "RUN pip install --no-cache-dir --no-deps .\n"
-    yield _create(path, _DOCKERFILE.format(argument=BASE_ARGUMENT, install=install, command=json.dumps(needs.command)))
+        lines.append("RUN pip install --no-cache-dir --no-deps .")
+    command = json.dumps(needs.command)
+    yield _create(path, _DOCKERFILE.format(argument=BASE_ARGUMENT, install="\n".join(lines), command=command))
 
 
 def _read_toml(path: Path) -> dict[str, Any]:

@@ -30,6 +30,16 @@ PEER_USED: Final = PASSWORDS[PEER_PASSWORD]
 PEER_ACCEPTED: Final = "redis_peer_accepted"
 """The members of a replicated Redis log in to each other with the secret `PEER_USED`, and also accept this one. Both
 have the same content, except while an update replaces the password."""
+RESERVED: Final = frozenset(
+    {
+        *PASSWORDS.values(),
+        *(f"{key}_sha256" for key in PASSWORDS.values()),
+        *CERTIFICATES,
+        PEER_ACCEPTED,
+        "payloads_url",
+    }
+)
+"""The keys of the stack's own secrets, with any of its features."""
 _VERSIONED: Final = re.compile(r"(.+)_[0-9a-f]{8}")
 _KINDS: Final = {"secret": "Secrets", "config": "Configs"}
 
@@ -102,13 +112,13 @@ def versioned(kind: Kind, stack: str, key: str, content: bytes, values: Mapping[
 
 def create(docker: Docker, stack: str, wanted: Iterable[VersionedFile]) -> list[str]:
     """Create the secrets and configs that do not exist yet, and return their names. Raises `DockerFailed`."""
-    existing = {*docker.names("secret"), *docker.names("config")}
+    existing = {kind: set(docker.names(kind)) for kind in _KINDS}
     created: list[str] = []
     for file in wanted:
-        if file.name not in existing and file.name not in created:
-            docker.run(
-                file.kind, "create", "--label", _label(file.kind, stack, file.key), file.name, "-", stdin=file.content
-            )
+        if file.name not in existing[file.kind]:
+            label = _label(file.kind, stack, file.key)
+            docker.run(file.kind, "create", "--label", label, file.name, "-", stdin=file.content)
+            existing[file.kind].add(file.name)
             created.append(file.name)
     return created
 

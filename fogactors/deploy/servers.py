@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
-from fogactors.deploy.docker import Docker, DockerFailed, Progress, service_states, wait_converged, wait_stopped
+from fogactors.deploy.docker import Docker, DockerFailed, Progress, service_states, wait_converged
 from fogactors.deploy.inside import (
     BrokerView,
     RedisGroup,
@@ -28,7 +28,6 @@ from fogactors.deploy.services import deploy
 from fogactors.deploy.stack import BROKERS, MEMBERS, REPLICATED, SINGLE, Document, Stack
 from fogactors.errors import ConfigError
 
-_STOP_S: Final = 120.0
 _MAX_PAUSE_S: Final = 15.0
 _AT_ONCE: Final = "`fogactors deploy up --all-at-once`"
 
@@ -59,6 +58,8 @@ class ServerUpdate:
             self._check_never_replicated()
         if not self.is_rolling:
             return
+        if not self.step_s and (self._brokers or self._stores):
+            raise ConfigError(f"a rolling update of the servers cannot skip waiting; omit --wait 0, or use {_AT_ONCE}")
         if absent := [name for name in (*self.stack.brokers, *self.stack.stores) if name not in self.deployed]:
             raise ConfigError(f"a rolling update cannot add {', '.join(absent)}; use {_AT_ONCE}")
         if any(in_use(self.deployed.values(), "tls_key")) != ("tls_key" in self.stack.definitions("secrets")):
@@ -69,15 +70,6 @@ class ServerUpdate:
             self.report(f"{self._first_broker} is not running, so it is updated first")
         if self._stores and self.stack.is_replicated:
             self._check_members()
-
-    def release_volume(self) -> None:
-        """Remove a single Redis that the replicated Redis replaces, and wait until it has released its volume."""
-        service = f"{self.stack.name}_{SINGLE}"
-        if self.stack.is_replicated and SINGLE in self.deployed:
-            self.report("stopping the single Redis; the replicated Redis takes over its data")
-            self.docker.run("service", "scale", "--detach", f"{service}=0")
-            wait_stopped(self.docker, [service], _STOP_S)
-            self.docker.run("service", "rm", service)
 
     def run(self) -> None:
         """Update the servers, and wait until they are healthy. Raises `DockerFailed` at the first failure."""
@@ -160,7 +152,7 @@ class ServerUpdate:
     def _check_never_replicated(self) -> None:
         """Raise `ConfigError` if Redis is or was replicated, because the single Redis's volume may then be outdated.
 
-        The members' secret is the evidence, because it outlives the stack.
+        This checks for the members' secret, which remains after the stack is removed.
         """
         prefix = f"{self.stack.name}_{PEER_USED}_"
         if found := sorted(secret for secret in self.docker.names("secret") if secret.startswith(prefix)):
@@ -248,7 +240,7 @@ class ServerUpdate:
         wait_replication(self.docker, name, self.step_s, self.report)
 
     def _password_rounds(self) -> list[Stack]:
-        """Return the stacks that lead to the wanted one without ever making one member reject another.
+        """Return the stacks to deploy in turn, so that no member rejects another's password.
 
         To change their password, the members first accept the new one, then use it, and finally stop accepting the old.
         """

@@ -6,28 +6,49 @@ import tempfile
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from fogactors.deploy.docker import NAMESPACE, Docker, DockerFailed, Progress, deployed_services, service_names
-from fogactors.deploy.plan import labels_for, scaled_replicas
-from fogactors.deploy.stack import Stack
+from fogactors.deploy.docker import (
+    NAMESPACE,
+    Docker,
+    DockerFailed,
+    Progress,
+    deployed_services,
+    replicas_of,
+    service_names,
+    wait_stopped,
+)
+from fogactors.deploy.plan import labeled, scaled_replicas
+from fogactors.deploy.stack import Document, Stack
 from fogactors.errors import ConfigError
 
+_STOP_S: Final = 300.0
 _DEPLOY_S: Final = 300.0
 """The timeout for a deployment. It is long because Docker queries the registry for the digest of each image."""
 
 
 def deploy(docker: Docker, stack: Stack, services: Collection[str]) -> None:
     """Run `docker stack deploy` for the given services. Raises `DockerFailed`."""
-    labeled = replace(stack, documents=(*stack.documents, labels_for(stack)))
+    if not services:
+        return
     # Without a registry, Docker would look up the names of the local images on Docker Hub.
     resolve = "always" if stack.variables.get("FOG_REGISTRY") else "never"
     options = ("--with-registry-auth", "--resolve-image", resolve)
     with tempfile.TemporaryDirectory(prefix="fog-stack-") as temp_dir:
-        files = [word for path in labeled.write(services, Path(temp_dir)) for word in ("-c", str(path))]
+        files = [word for path in labeled(stack).write(services, Path(temp_dir)) for word in ("-c", str(path))]
         docker.run("stack", "deploy", *options, *files, stack.name, extra=stack.variables, timeout=_DEPLOY_S)
+
+
+def remove(docker: Docker, stack: str, name: str, deployed: Document) -> None:
+    """Remove a service once its containers have stopped, and keep its volumes. Raises `DockerFailed`."""
+    service = f"{stack}_{name}"
+    if replicas_of(deployed) is None:  # A global service cannot be scaled, so no host may be eligible for it.
+        docker.run("service", "update", "--detach", "--constraint-add", "node.id == none", service)
+    else:
+        docker.run("service", "scale", "--detach", f"{service}=0")
+    wait_stopped(docker, [service], _STOP_S)
+    docker.run("service", "rm", service)
 
 
 def scale(docker: Docker, name: str, wanted: Mapping[str, int]) -> None:

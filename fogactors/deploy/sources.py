@@ -19,7 +19,7 @@ _CONTAINER_VARIABLES: Final = re.compile(r"FOG(ACTORS)?_.*|PYTHON.*|HOME|HOSTNAM
 
 @dataclass(slots=True)
 class SourceUsage:
-    """The things that an application's own modules refer to.
+    """The packages, variables and secrets that an application's modules use.
 
     Attributes:
         imports: The top-level names of the imported packages.

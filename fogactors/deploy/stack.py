@@ -1,4 +1,4 @@
-"""Read the bundled stack files, and answer questions about a stack's services.
+"""Read the bundled stack files, and compute the merged service definitions.
 
 Docker expands the variables and merges the documents for deployment. `Stack.services` repeats that only to check the
 stack and to detect changes, because Docker 20.10 cannot print the merged result.
@@ -47,7 +47,9 @@ EXECUTORS: Final[Mapping[str, str]] = {"fog-node-1": "light", "fog-node-2": "med
 """The tier of each executor service."""
 SETTINGS: Final = "settings"
 """The service that delivers `actors.toml` to the brokers and Redis."""
-BUILT_IN: Final = (*BROKERS, SINGLE, *MEMBERS, SETTINGS, *EXECUTORS, "dlq-reaper", "metrics-sink", "console")
+SERVERS: Final = (*BROKERS, SINGLE, *MEMBERS)
+DATA_VOLUMES: Final = (*(f"{name}-data" for name in SERVERS), "settings")
+BUILT_IN: Final = (*SERVERS, SETTINGS, *EXECUTORS, "dlq-reaper", "metrics-sink", "console")
 SENTINEL_URL: Final = f"redis+sentinel://{','.join(f'{name}:26379' for name in MEMBERS)}/fog/0"
 SLOT: Final = "{{.Task.Slot}}"
 """The template for a replica's number. Only services that have it in their hostname can be scaled."""
@@ -56,7 +58,7 @@ _FOLDER: Final = BUNDLED / "swarm"
 _ON: Final = {"on": True, "true": True, "yes": True, "1": True, "off": False, "false": False, "no": False, "0": False}
 _UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _REPLACED: Final = ("command", "entrypoint")
-_IDENTITIES: Final = {"secrets": "source", "configs": "source", "volumes": "target"}
+_IDENTITIES: Final = {"secrets": "source", "configs": "source", "volumes": "target", "ports": "target"}
 """The field that identifies an entry in each of a service's lists. A later entry replaces an earlier one."""
 
 
@@ -157,7 +159,8 @@ def table(document: Mapping[str, Any], *keys: str) -> Document:
 def _without_replaced(documents: tuple[Document, ...]) -> list[Document]:
     """Remove the values that a later document replaces, where Docker would keep them.
 
-    Docker 20.10 concatenates commands and keeps duplicate mounts. All versions ignore `false` in a later document.
+    Docker 20.10 concatenates commands and keeps duplicate mounts. All versions concatenate health checks and ports, and
+    ignore `false` and `[]` in a later document.
     """
     result: list[Document] = []
     for position, document in enumerate(documents):
@@ -170,13 +173,20 @@ def _without_replaced(documents: tuple[Document, ...]) -> list[Document]:
 
 
 def _without(service: Document, later: Document) -> Document:
-    replaced = [key for key, value in later.items() if key in _REPLACED or value is False]
+    replaced = [key for key, value in later.items() if key in _REPLACED or value is False or value == []]
+    if table(later, "healthcheck").keys() & {"test", "disable"}:
+        replaced.append("healthcheck")
     kept = {key: value for key, value in service.items() if key not in replaced}
     for key, identity in _IDENTITIES.items():
         if key in kept and key in later:
-            taken = {entry.get(identity) for entry in later[key]}
-            kept[key] = [entry for entry in kept[key] if entry.get(identity) not in taken]
+            taken = {str(entry.get(identity)) for entry in later[key] if not isinstance(entry, str | int)}
+            kept[key] = [entry for entry in kept[key] if str(entry.get(identity)) not in taken]
     return kept
+
+
+def with_defaults(service: Document, defaults: Document) -> Document:
+    """Return a service's definition, completed by the defaults that it does not replace."""
+    return _merged(_without(defaults, service), service)
 
 
 def _merged(base: Document, changes: Document) -> Document:
@@ -272,7 +282,7 @@ def _with_members(document: Document, members: Document) -> Document:
 
 
 def _inherited(single: Document, member: Document) -> Document:
-    service = _merged(_without(single, member), member)
+    service = with_defaults(member, single)
     if placement := table(member, "deploy", "placement"):
         service["deploy"] = service["deploy"] | {"placement": placement}
     return service

@@ -1,7 +1,7 @@
 {{/* Each template takes a dictionary with the chart's context (root), and a component's name and values. */}}
 
 {{- define "fogactors.name" -}}
-{{ printf "%s-%s" .root.Release.Name .name | trunc 63 | trimSuffix "-" }}
+{{ .root.Release.Name }}-{{ .name }}
 {{- end }}
 
 {{- define "fogactors.selector" -}}
@@ -30,7 +30,7 @@ spec:
   {{- with pick .values "nodeSelector" "tolerations" "affinity" "serviceAccountName" }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-  imagePullSecrets: {{ toJson $all.imagePullSecrets }}
+  imagePullSecrets: {{ $all.imagePullSecrets | default list | toJson }}
   securityContext:
     runAsNonRoot: true
     runAsUser: 10001
@@ -38,16 +38,16 @@ spec:
     fsGroup: 10001
     seccompProfile: {type: RuntimeDefault}
   volumes:
-    - {name: tmp, emptyDir: {}}
-    - {name: cache, emptyDir: {}}
-    {{- range concat $all.volumes (.values.volumes | default list) }}
+    - {name: fogactors-tmp, emptyDir: {}}
+    - {name: fogactors-cache, emptyDir: {}}
+    {{- range concat ($all.volumes | default list) (.values.volumes | default list) }}
     - {{ toJson . }}
     {{- end }}
   containers:
     - name: fogactors
       image: {{ required "set `image` to the name that `fogactors deploy build` prints" $all.image | quote }}
       {{- with .args }}
-      args: {{ toStrings . | toJson }}
+      args: {{ toJson . }}
       {{- end }}
       securityContext:
         allowPrivilegeEscalation: false
@@ -55,9 +55,13 @@ spec:
         capabilities: {drop: [ALL]}
       resources: {{ .values.resources | default dict | toJson }}
       volumeMounts:
-        - {name: tmp, mountPath: /tmp}
-        - {name: cache, mountPath: /var/tmp}
-        {{- range concat $all.volumeMounts (.values.volumeMounts | default list) }}
+        {{- /* A later mount replaces an earlier one with the same path. */}}
+        {{- $mounts := dict }}
+        {{- $writable := list (dict "name" "fogactors-tmp" "mountPath" "/tmp") (dict "name" "fogactors-cache" "mountPath" "/var/tmp") }}
+        {{- range concat $writable ($all.volumeMounts | default list) (.values.volumeMounts | default list) }}
+        {{- $_ := set $mounts .mountPath . }}
+        {{- end }}
+        {{- range $mounts }}
         - {{ toJson . }}
         {{- end }}
       envFrom: {{ .values.envFrom | default list | toJson }}
@@ -68,7 +72,7 @@ spec:
           valueFrom: {secretKeyRef: {name: {{ quote $secret }}, key: management-url, optional: true}}
         - name: FOGACTORS_STORE__URL
           valueFrom: {secretKeyRef: {name: {{ quote $secret }}, key: store-url}}
-        {{- range concat (.env | default list) $all.env (.values.env | default list) }}
+        {{- range concat (.env | default list) ($all.env | default list) (.values.env | default list) }}
         - {{ toJson . }}
         {{- end }}
 {{- end }}
@@ -90,7 +94,7 @@ readinessProbe:
   timeoutSeconds: 5
 {{- end }}
 
-{{/* A Deployment for a role that runs only once, and its Service if it has a `port`. */}}
+{{/* A Deployment for a role with a single replica, and its Service if it has a `port`. */}}
 {{- define "fogactors.role" -}}
 {{- /* A fixed node name keeps a replaced pod from being reported as a lost node. */ -}}
 {{- $node := dict "name" "FOGACTORS_NODE__NAME" "value" (include "fogactors.name" .) -}}

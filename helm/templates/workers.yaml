@@ -1,6 +1,10 @@
 {{- $groups := dict "worker" .Values.worker }}
 {{- range $name, $values := .Values.extraWorkers }}
-{{- $_ := set $groups (printf "worker-%s" $name) (mergeOverwrite (deepCopy $.Values.worker) ($values | default dict)) }}
+{{- $group := deepCopy $.Values.worker }}
+{{- range $key, $value := $values }}
+{{- $_ := set $group $key $value }}
+{{- end }}
+{{- $_ := set $groups (printf "worker-%s" $name) $group }}
 {{- end }}
 {{- range $name, $values := $groups }}
 {{- $component := dict "root" $ "name" $name "values" $values "args" $values.args "readiness" "/readyz" }}

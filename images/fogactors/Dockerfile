@@ -15,7 +15,7 @@ COPY fogactors-*.whl /tmp/fogactors/
 RUN /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet --no-deps /tmp/fogactors/*.whl \
  && rm -rf /tmp/fogactors
 
-COPY fogactors/is-live /usr/local/bin/
+COPY fogactors/is-live fogactors/install-dependencies /usr/local/bin/
 
 ENV PATH=/opt/fogactors/bin:${PATH} \
     PYTHONUNBUFFERED=1 \

@@ -23,6 +23,7 @@ class ScriptedSwarm:
         definitions: The merged definition that each service runs.
         deployments: The services in each call of `docker stack deploy`.
         stranded: The services whose host is down.
+        runs_briefly: Whether the first container of a broken service is running when it is first queried.
         image_id: The ID of the application's next image.
     """
 
@@ -32,6 +33,8 @@ class ScriptedSwarm:
         self.deployments: list[list[str]] = []
         self.stranded: set[str] = set()
         self.is_broken: Callable[[str, dict[str, Any]], bool] = lambda name, definition: False
+        self.runs_briefly = False
+        self.before_deployment: Callable[[list[str]], object] = lambda _: None
         self.image_id = "1" * 64
         self.files: dict[str, dict[str, str]] = {"secret": {}, "config": {}}
         self.services: dict[str, dict[str, Any]] = {}
@@ -88,6 +91,7 @@ class ScriptedSwarm:
 
     def _deploy(self, call: Call) -> None:
         stack = Stack("fog", tuple(map(json.loads, call.files.values())), call.environment)
+        self.before_deployment(list(stack.services))
         self.deployments.append(list(stack.services))
         for name, definition in stack.services.items():
             for kind in self.files:
@@ -109,8 +113,11 @@ class ScriptedSwarm:
         found["Spec"]["TaskTemplate"]["ContainerSpec"] |= {
             "Labels": definition["labels"],
             "Hostname": definition.get("hostname", ""),
+            "Mounts": [{"Source": f"fog_{mount.get('source')}"} for mount in definition.get("volumes", ())],
             "Configs": [{"ConfigName": config} for config in definition["config names"].values()],
         }
+        ports = [{"PublishedPort": port["published"]} for port in definition.get("ports", ())]
+        found["Spec"]["EndpointSpec"] = {"Ports": ports}
         if replicas is None:
             found["Spec"]["Mode"] = {"Global": {}}
         return found
@@ -130,7 +137,11 @@ class ScriptedSwarm:
                 ]
             if name in self.stranded:
                 tasks.append(task(found, "pending", err=NO_NODE))
-            elif name not in self._failures or "UpdateStatus" in found:
+            elif (
+                name not in self._failures
+                or "UpdateStatus" in found
+                or (self.runs_briefly and self._failures[name] == 1)
+            ):
                 replicas = found["Spec"]["Mode"].get("Replicated", {"Replicas": 1})["Replicas"]
                 tasks += [task(found, at=f"0{n}") for n in range(replicas)]
         return tasks

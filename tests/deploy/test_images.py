@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import subprocess
+import sys
 import zipfile
 from importlib import metadata
 from pathlib import Path
@@ -62,10 +63,42 @@ def test_failed_build_or_push_changes_nothing(fog, deployed, step):
     assert deployed.deployments == deployed.client.calls("config create") == []
 
 
-@pytest.mark.parametrize(("patterns", "code"), [("", 2), (".env\n!.env", 2), ("**/.env", 0), ("*\n!shop.py", 0)])
-def test_env_file_must_be_excluded_from_the_image(fog, swarm, patterns, code):
-    Path(".dockerignore").write_text(patterns)
-    assert fog("up")[0] == code
+@pytest.mark.parametrize(
+    ("patterns", "code"),
+    [("", 2), ("# keys", 2), ("*.env", 2), ("keys\n!keys/app.env", 2), ("**/*.env", 0), ("/keys/", 0), ("*\n!a.py", 0)],
+)
+def test_file_with_secrets_must_be_excluded_from_the_image(fog, swarm, patterns, code):
+    Path("keys").mkdir()
+    write("keys/app.env", "A=b")
+    write("stack.override.yml", "services: {console: {env_file: keys/app.env}}")
+    write(".dockerignore", patterns)
+    assert fog("build")[0] == code
+
+
+def test_env_file_must_be_excluded_from_the_image(fog, swarm):
+    write("Dockerfile.dockerignore", ".git")
+    code, _, err = fog("up")
+    assert (code, err) == (2, Mentions(".env", "Dockerfile.dockerignore"))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("line", "installed"),
+    [
+        ("fogactors[celery,sentry]==0.1", "fogactors[celery,sentry]"),
+        ("fogactors @ file:///home/me/fogactors-0.3.0-py3-none-any.whl", "fogactors"),
+        ("./vendor/fogactors-0.3.0-py3-none-any.whl[web]", "fogactors[web]"),
+        ("-e ../fogactors", "fogactors"),
+        ("asyncpg  # for fogactors", "asyncpg  # for fogactors"),
+        ("fogactors-tools==1", "fogactors-tools==1"),
+    ],
+)
+def test_image_keeps_its_own_fogactors_but_installs_the_extras(tmp_path, line, installed):
+    (tmp_path / "requirements.txt").write_text(line)
+    (tmp_path / "pip").write_text('#!/bin/sh\nfor file; do :; done; /bin/cat "$file"')
+    (tmp_path / "pip").chmod(0o755)
+    command = (sys.executable, ROOT / "images/fogactors/install-dependencies", tmp_path / "requirements.txt")
+    assert subprocess.check_output(command, env={"PATH": str(tmp_path)}, text=True) == installed
 
 
 def test_unrelated_dockerfile_is_not_deployed(fog, swarm):

@@ -58,7 +58,7 @@ def test_generated_files_can_be_deployed(fog, swarm):
     needs = ApplicationNeeds(NEEDS.command, NEEDS.worker_roles, NEEDS.client_roles, 100, usage, {})
     assert write_files(Path(), needs, {"FOG_REGISTRY": "registry"})[-1].note == Mentions("DATABASE_URL", "API_KEY")
     code, _, err = fog("up")
-    assert (code, err) == (2, Mentions("DATABASE_URL", ".env"))
+    assert (code, err) == (2, Mentions("API_KEY", ".env"))
 
     write(".env", "DATABASE_URL=postgres://db\nAPI_KEY=secret-value\n")
     assert fog("up")[0] == 0

@@ -36,11 +36,68 @@ def test_variable_reaches_docker_and_its_change_restarts_the_service(fog, deploy
         assert fog("up")[0] == 0
         assert deployed.deployments == [["fog-node-2"]]
         [call] = deployed.client.calls("stack deploy")
-        assert call.environment["DATABASE_URL"] == value
+        assert deployed.definitions["fog-node-2"]["environment"]["DATABASE_URL"] == value
         assert "DATABASE_UNUSED" not in call.environment
 
 
+@pytest.mark.parametrize(
+    ("expression", "value"),
+    [("${A:?must be non-empty}", "one"), ("${UNSET:-${A}}", "one"), ("$$A", "$A"), ("${BRACES}", 'a{{"{{"}}b')],
+)
+def test_docker_receives_a_plain_reference_for_each_expression(fog, swarm, expression, value):
+    write(".env", "A=one\nBRACES=a{{b\n")
+    override(f"services: {{console: {{environment: {{X: '{expression}'}}}}}}")
+    assert fog("up")[0] == 0
+    assert swarm.definitions["console"]["environment"]["X"] == value
+    assert not any(expression in text for call in swarm.client.calls() for text in call.files.values())
+
+
+def test_source_of_a_secret_is_not_stored_in_the_history(fog, swarm):
+    write(".env", "FOG_STRIPE_KEY=very-secret\n")
+    override("services: {console: {secrets: [key]}}\nsecrets: {key: {environment: FOG_STRIPE_KEY}}")
+    assert fog("up")[0] == 0
+    assert "very-secret" not in str(swarm.files["config"])
+
+
+def test_port_and_health_check_replace_those_of_the_stack(fog, swarm):
+    override("services: {console: {healthcheck: {disable: true}, ports: [{target: 8460, published: 80, mode: host}]}}")
+    assert fog("up")[0] == 0
+    assert swarm.definitions["console"]["healthcheck"] == {"disable": True}
+    assert [port["published"] for port in swarm.definitions["console"]["ports"]] == [80]
+
+
+def test_added_service_appears_in_only_one_file(fog, deployed):
+    override(f"services: {{{WEB}}}")
+    assert fog("up")[0] == 0
+    [call] = deployed.client.calls("stack deploy")
+    assert sum('"web"' in text for text in call.files.values()) == 1
+
+
+@pytest.mark.parametrize("option", ["volumes: ['data:/data']", "ports: [{target: 1, published: 1, mode: host}]"])
+def test_renamed_service_stops_before_its_replacement_starts(fog, deployed, option):
+    for name in ("old", "new"):
+        deployed.forget()
+        placement = "deploy: {placement: {constraints: [node.hostname == m1]}}"
+        override(f"services: {{{name}: {{image: a, {option}, {placement}}}}}\nvolumes: {{data: }}")
+        assert fog("up")[0] == 0
+    steps = [call.words[1] for call in deployed.client.calls() if call.words[0] in ("service", "stack")]
+    assert [step for step in steps if step in ("scale", "rm", "deploy")] == ["scale", "rm", "deploy"]
+
+
+def test_mode_of_a_running_service_cannot_change(fog, deployed):
+    override("services: {console: {deploy: {mode: global}}}")
+    code, _, err = fog("up")
+    assert (code, err) == (2, Mentions("docker service rm fog_console"))
+
+
+def test_network_of_a_running_stack_cannot_change(fog, deployed):
+    write(".env", "FOG_NETWORK_ENCRYPTED=on\n")
+    code, _, err = fog("up", "--all-at-once")
+    assert (code, err) == (2, Mentions("network", "fogactors deploy down"))
+
+
 def test_env_file_is_read_with_compose_rules(fog, deployed):
+    write(".dockerignore", "app.env\n")
     write("app.env", "A='costs $5'\nB=file\n")
     override("services: {fog-node-1: {env_file: app.env, environment: {B: inline}}}")
     assert fog("up")[0] == 0
@@ -132,6 +189,9 @@ def test_added_client_uses_tls_if_the_stack_does(fog, swarm):
         ("services: {console: {ports: ['80:8460']}}", "mode: host"),
         ("services: {web: {image: a, ports: ['80:80']}}", ("web", "ingress")),
         ("services: {web: {image: a, environment: [FOGACTORS_NODE__USER=nobody]}}", "nobody"),
+        ("services: {redis: {image: 'redis:7'}}", ("services.redis", "another name")),
+        ("services: {cache: {image: a, volumes: ['redis-data:/data']}}", ("redis-data", "another name")),
+        ("secrets: {redis_password: {content: mine}}", ("secrets.redis_password", "another name")),
         ("secrets: {key: {file: missing}}", ("secrets.key", "missing")),
         ("secrets: {key: {environment: MISSING}}", ("secrets.key", "MISSING")),
         ("secrets: {key: {file: Dockerfile}}", ("Dockerfile", ".dockerignore")),

@@ -92,9 +92,9 @@ def test_replica_count_survives_a_new_release(fog, deployed):
 
 def test_replica_count_in_override_file_takes_precedence(fog, deployed):
     fog("scale", "fog-node-1=3")
-    write("stack.override.yml", "services: {fog-node-1: {deploy: {replicas: 2}}}")
+    write("stack.override.yml", "services: {fog-node-1: {deploy: {replicas: 0}}}")
     _, out, _ = fog("up", "--json")
-    assert json.loads(out)["changes"] == [{"service": "fog-node-1", "action": "scale", "reasons": [Mentions(3, 2)]}]
+    assert json.loads(out)["changes"] == [{"service": "fog-node-1", "action": "scale", "reasons": [Mentions(3, 0)]}]
 
 
 @pytest.mark.parametrize(

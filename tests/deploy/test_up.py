@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -241,7 +242,7 @@ def test_broken_first_release_shows_its_log(fog, swarm):
     assert "the last line of the log" in err
 
 
-def test_failure_of_an_unchanged_application_restores_no_older_one(fog, deployed):
+def test_unchanged_application_is_not_rolled_back_on_failure(fog, deployed):
     release(fog, deployed, "2")
     fog("secrets", "--renew", "MQ_NODE1_PASS")
     deployed.is_broken = lambda name, _: name == "fog-node-1"
@@ -270,7 +271,7 @@ def test_rollback_keeps_new_passwords_and_needs_no_project_files(fog, deployed):
     assert deployed.mounted("fog-node-1", "secret", "worker1_password") == password
 
 
-def test_rollback_after_an_interrupted_deployment_restores_the_last_working_release(fog, deployed):
+def test_rollback_after_interruption_restores_last_working_release(fog, deployed):
     release(fog, deployed, "2")
     deployed.image_id = "3" * 64
     fog("up", "--wait", "0")
@@ -283,3 +284,29 @@ def test_rollback_that_cannot_start_returns_to_the_current_release(fog, deployed
     deployed.is_broken = lambda name, definition: name == "fog-node-3" and definition["image"] == FIRST
     assert fog("rollback")[0] == 1
     assert images(deployed) == {SECOND}
+
+
+def test_interrupted_rollback_resumes_instead_of_going_further_back(fog, deployed):
+    release(fog, deployed, "2")
+    release(fog, deployed, "3")
+    deployed.before_deployment = lambda names: signal.raise_signal(signal.SIGINT) if "fog-node-2" in names else None
+    assert fog("rollback")[0] == 130
+    deployed.before_deployment = lambda _: None
+    assert fog("rollback")[0] == 0
+    assert images(deployed) == {SECOND}
+
+
+def test_deployment_stops_if_another_one_starts(fog, deployed):
+    deployed.before_deployment = lambda _: deployed.files["config"].update(fog_history_other="")
+    code, _, err = release(fog, deployed, "2")
+    assert (code, err) == (1, Mentions("another deployment"))
+    assert deployed.deployments == [["fog-node-1"]]
+
+
+def test_added_service_that_exits_after_starting_is_rolled_back(fog, deployed):
+    write("stack.override.yml", "services: {postgres: {image: postgres}}")
+    deployed.is_broken = lambda name, _: name == "postgres"
+    deployed.runs_briefly = True
+    code, _, err = fog("up")
+    assert (code, err) == (1, Mentions("postgres did not start", "was rolled back"))
+    assert "postgres" not in deployed.services

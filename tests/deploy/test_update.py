@@ -137,6 +137,12 @@ def test_update_stops_if_server_is_rolled_back(fog, deployed, server):
     assert order(deployed)[-1] == server
 
 
+def test_rolling_update_cannot_skip_waiting(fog, deployed):
+    code, _, err = fog("up", "--wait", "0")
+    assert (code, err) == (2, Mentions("--all-at-once"))
+    assert deployed.deployments == []
+
+
 def test_update_requires_local_broker(fog, client, deployed):
     client.on("ps", "")
     code, _, err = fog("up")

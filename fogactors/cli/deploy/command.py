@@ -15,7 +15,7 @@ from fogactors.cli.deploy.releases import down, rollback, scale, up
 _PANELS: Final = {
     "Deploy": (init, up, rollback, scale, down),
     "Operate": (status, logs, rabbitmq, redis, backup, restore),
-    "Prepare separately": (build, secrets, certs, label, doctor, path),
+    "Set up": (build, secrets, certs, label, doctor, path),
 }
 
 deploy = typer.Typer(help="Deploy your application to Docker Swarm, and manage it there.", no_args_is_help=True)

@@ -32,7 +32,10 @@ Platform = Annotated[
     ),
 ]
 Wait = Annotated[
-    float, typer.Option("--wait", metavar="SECONDS", min=0, help="How long to wait for each step. 0 skips waiting.")
+    float,
+    typer.Option(
+        "--wait", metavar="SECONDS", min=0, help="How long to wait for each step. 0 skips waiting and checks."
+    ),
 ]
 
 ENV: Final = Path(".env")

@@ -75,7 +75,7 @@ def path(
         Literal["stack", "images", "settings", "alerts", "dashboard", "chart"], typer.Argument(help="The file to find.")
     ],
 ) -> None:
-    """Print the path of a bundled file: the stack, the Dockerfiles, the Prometheus alerts, the Helm chart and so on."""
+    """Print the path of a bundled file, such as the stack file, the Prometheus alerts or the Helm chart."""
     print((BUNDLED / _BUNDLED_FILES[name]).resolve())
 
 

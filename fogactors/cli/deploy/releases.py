@@ -109,8 +109,9 @@ def up(
 def rollback(dry_run: DryRun = False, wait: Wait = 600.0, stack: StackName = "fog", json: Json = False) -> None:
     """Return to the previous release of your image, actors.toml and override file.
 
-    Repeat the command to go back further. Passwords, certificates, the fogactors images and your data stay as they are.
-    Your files do not change either, so revert them before the next `up`."""
+    Repeat the command to go back further. This also restores the variables and secrets in the override file, but not
+    the stack's own passwords, its certificates, the fogactors images or any data. Your files do not change, so revert
+    them before the next `up`."""
     client = docker_client()
     history = read_history(client, stack)
     previous = history.previous() if history else None
@@ -148,7 +149,7 @@ def _check_routing_mesh(client: Docker, stack: Stack) -> None:
 def _check_hosts(findings: Sequence[SwarmFinding], running: Collection[str]) -> None:
     """Raise `ConfigError` for an error, and print the other findings.
 
-    A running stack must accept deployments while a host is down, so only errors in a service's placement stop those.
+    Only placement errors block an update, because a running stack must accept updates while a host is down.
     """
     errors = [finding for finding in findings if finding.level == "error" and (finding.is_placement or not running)]
     if errors:
