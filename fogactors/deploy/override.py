@@ -395,7 +395,7 @@ def _invalid_deploy_options(name: str, stack: Stack) -> Iterator[str]:
     reservations = stack.resources(name, "reservations")
     for unit, limit, reservation in zip(("cores", "MiB"), limits, reservations, strict=True):
         if 0 < limit < reservation:
-            yield f"the limit of {limit:g} {unit} is less than the reservation of {reservation:g}; lower the reservation"
+            yield f"the limit of {limit:g} {unit} is below the reservation of {reservation:g}; lower the reservation"
     deploy = table(stack.services[name], "deploy")
     choices = {
         "mode": (deploy.get("mode"), ("replicated", "global")),

@@ -89,7 +89,8 @@ class Kubernetes:
 
     def __init__(self, folder: Path, tree: Tree, path: str) -> None:
         self.folder = folder
-        self._enter = ("nsenter", "--target", str(tree.pid), "--mount", "--uts", "--net", "--pid", f"--wd={folder}")
+        namespaces = ("--mount", "--uts", "--net", "--pid")
+        self._enter = ("nsenter", "--target", str(tree.pid), *namespaces, "env", "-C", str(folder))
         self._environment = {"PATH": path, "KUBECONFIG": str(folder / "kubeconfig"), "HOME": str(folder)}
         self.processes: list[subprocess.Popen[bytes]] = []
 
@@ -160,6 +161,9 @@ class Kubernetes:
 
     def _wait(self, *command: str) -> None:
         def succeeds() -> bool:
+            for process in self.processes:
+                if process.poll() is not None:
+                    raise SwarmFailed(f"{process.args} has exited; see its log in {self.folder}")
             with suppress(SwarmFailed):
                 self.run(*command)
                 return True
