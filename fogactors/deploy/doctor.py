@@ -179,7 +179,8 @@ def _placement(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Sw
         places = eligible_nodes(need, nodes)
         if not places:
             wanted = " and ".join(need.constraints)
-            text = f"has no host that matches {wanted}; run `fogactors deploy label`, or correct the constraints"
+            names = ", ".join(node.name for node in nodes)
+            text = f"has no host that matches {wanted} among {names}; correct that, or run `fogactors deploy label`"
             yield SwarmFinding("error", need.service, text, is_placement=True)
         elif not any(node.cpus >= need.reserved[0] and node.memory_mb >= need.reserved[1] for node in places):
             text = f"reserves {need.reserved[0]:g} CPU cores and {need.reserved[1]} MiB, which none of its hosts has"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from typing import IO, Any, Final
 
 from fogactors.deploy.docker import Docker, DockerFailed
-from fogactors.deploy.stack import MEMBERS, SINGLE
+from fogactors.deploy.stack import BROKERS, MEMBERS, SINGLE
 from fogactors.errors import ConfigError
 
 _BROKER: Final = 'HOME="${FOGACTORS_CLUSTER__DATA_DIR:-$HOME}" exec "$@"'
@@ -110,6 +110,16 @@ def local_service(docker: Docker, stack: str, services: Iterable[str]) -> tuple[
         if ids:
             return service, ids[0]
     raise ConfigError(f"no container for {', '.join(services)} is running here; run this on a host that has one")
+
+
+def fogactors_command(docker: Docker, stack: str, user: str) -> tuple[str, ...]:
+    """Return the arguments of `docker exec` that run `fogactors` as one of the stack's users.
+
+    A broker's container has the passwords of all users, and the console's has the operator's. Raises like
+    `local_service`.
+    """
+    services = (*BROKERS, "console") if user == "operator" else BROKERS
+    return "--env", f"FOGACTORS_NODE__USER={user}", container_of(docker, stack, services), "fogactors"
 
 
 def in_broker(docker: Docker, container: str, *words: str, stdin: IO[bytes] | None = None) -> str:

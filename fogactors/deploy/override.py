@@ -384,7 +384,7 @@ def references(service: Document) -> Iterator[tuple[str, str]]:
 def _undefined(service: Document, stack: Stack) -> Iterator[str]:
     for section, key in references(service):
         if key not in stack.definitions(section) and (section, key) != ("networks", "default"):
-            yield f"{key} is not defined; add it to the top-level `{section}`"
+            yield f"the {section.removesuffix('s')} {key} is not defined; add it to the top-level `{section}`"
 
 
 def _invalid_deploy_options(name: str, stack: Stack) -> Iterator[str]:

@@ -6,13 +6,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from fogactors.deploy.docker import Docker, DockerFailed, ServiceState
-from fogactors.deploy.inside import container_of, read_json
-from fogactors.deploy.labels import BROKERS
+from fogactors.deploy.inside import fogactors_command, read_json
 from fogactors.errors import ConfigError
 from fogactors.ops.problems import Problem
 
-_WITH_OPERATOR: Final = (*BROKERS.values(), "console")
-"""The services whose containers have the operator's password. Every manager runs at least one of them."""
 _STATUS_S: Final = 120.0
 _EXIT_PROBLEM: Final = 1
 
@@ -34,8 +31,7 @@ def service_problems(states: Iterable[ServiceState]) -> list[Problem]:
 def reported_problems(docker: Docker, stack: str) -> list[Problem]:
     """Run `fogactors status` in a container on this host, and return its problems. A failure is also a problem."""
     try:
-        container = container_of(docker, stack, _WITH_OPERATOR)
-        command = ("exec", "--env", "FOGACTORS_NODE__USER=operator", container, "fogactors", "status", "--json")
+        command = ("exec", *fogactors_command(docker, stack, "operator"), "status", "--json")
         found = read_json(docker.run(*command, timeout=_STATUS_S, output_codes=[_EXIT_PROBLEM]))
     except (ConfigError, DockerFailed) as error:
         unavailable = Problem(

@@ -23,7 +23,7 @@ from fogactors.deploy.plan import ServiceChange, impossible_changes, is_displace
 from fogactors.deploy.release import ApplicationVersion, Release, ReleaseHistory, history_configs, write_history
 from fogactors.deploy.servers import ServerUpdate
 from fogactors.deploy.services import deploy, remove
-from fogactors.deploy.stack import BUILT_IN, EXECUTORS, SETTINGS, Document, Stack
+from fogactors.deploy.stack import BUILT_IN, EXECUTORS, SERVERS, SETTINGS, Document, Stack
 from fogactors.errors import ConfigError
 
 _CRASHES: Final = 3
@@ -114,7 +114,7 @@ class Rollout:
 
     @cached_property
     def _servers(self) -> ServerUpdate:
-        is_rolling = bool(self.deployed) and not self.all_at_once
+        is_rolling = any(name in self.deployed for name in SERVERS) and not self.all_at_once
         return ServerUpdate(self.docker, self.stack, self.deployed, self._pending, self.step_s, self.report, is_rolling)
 
     def _groups(self) -> Iterator[list[str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from fogactors.runtime.config.tables import DEFAULT_USERS
 
 _MIN_GRACE_S: Final = 60
 _GRACE_MARGIN_S: Final = 10
+_LOCALHOST: Final = re.compile(r"\blocalhost\b|\b127\.0\.0\.1\b")
 _PRIVATE: Final = (".env", ".env.*", "certs/", "backups/")
 _NOT_IN_IMAGE: Final = (".git", ".venv", "venv", "**/__pycache__", "*.whl", "Dockerfile*", OVERRIDE_FILE)
 
@@ -198,9 +200,9 @@ def _override(needs: ApplicationNeeds) -> str:
     }
     lines = [f"  stop_grace_period: {max(_MIN_GRACE_S, math.ceil(needs.stop_s) + _GRACE_MARGIN_S)}s"]
     if environment:
-        lines += ["  environment:", *(f"    {name}: {value}" for name, value in environment.items())]
+        lines += ["  environment: &environment", *(f"    {name}: {value}" for name, value in environment.items())]
     else:
-        lines += ["  # environment:", "  #   DATABASE_URL: ${DATABASE_URL:?}"]
+        lines += ["  environment: &environment {} # For example: {DATABASE_URL: '${DATABASE_URL:?}'}"]
     if usage.secrets:
         lines += [f"  secrets: [{', '.join(sorted(usage.secrets))}]", "", "secrets:"]
         lines += [f"  {name}: {{environment: {name.upper()}}}" for name in sorted(usage.secrets)]
@@ -216,10 +218,15 @@ def _write_env(path: Path, needs: ApplicationNeeds, variables: Mapping[str, str]
     existing = read_env(path)
     wanted = {**variables, **dict.fromkeys(needs.variables, ""), **generated(PASSWORDS)}
     missing = {name: value for name, value in wanted.items() if name not in existing}
-    add_values(path, missing)
+    copy = add_values(path, missing)
 
     notes = [f"set {name}" for name in needs.variables if not existing.get(name)]
     notes += [f"{name} keeps its value" for name, value in variables.items() if existing.get(name, value) != value]
+    for name in sorted({*needs.variables, *needs.usage.optional} & existing.keys()):
+        if _LOCALHOST.search(existing[name]):
+            notes.append(f"{name} refers to localhost, which in a container is the container itself")
+    if copy:
+        notes.append(f"saved the previous file as {copy.name}")
     if not missing:
         return FileOutcome(path.name, "kept", "; ".join(notes))
     return FileOutcome(path.name, "extended" if existed else "created", "; ".join(notes))

@@ -82,7 +82,7 @@ def test_healthy_swarm_has_no_findings():
             changed("m1", labels={}),
             "error",
             "rabbitmq1",
-            "node.labels.manager-master == true; run `fogactors deploy label`",
+            ("node.labels.manager-master == true", "deploy label"),
         ),
         (changed("m1", labels={"manager-master": ""}), "error", "redis", "fogactors deploy label"),
         (changed("w2", labels={}), "error", "fog-node-3", "node.labels.fog == 3"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -55,7 +56,7 @@ def test_generated_files_can_be_deployed(fog, swarm):
     for name in ("Dockerfile", ".dockerignore", ".env"):
         Path(name).unlink()
     usage = SourceUsage(required={"DATABASE_URL"}, optional={"DATABASE_POOL"}, secrets={"api_key"})
-    needs = ApplicationNeeds(NEEDS.command, NEEDS.worker_roles, NEEDS.client_roles, 100, usage, {})
+    needs = replace(NEEDS, stop_s=100, usage=usage)
     assert write_files(Path(), needs, {"FOG_REGISTRY": "registry"})[-1].note == Mentions("DATABASE_URL", "API_KEY")
     code, _, err = fog("up")
     assert (code, err) == (2, Mentions("API_KEY", ".env"))
@@ -74,6 +75,12 @@ def test_env_file_is_private_and_ignored(tmp_path):
     assert read_env(tmp_path / ".env").keys() == PASSWORDS.keys()
     assert (tmp_path / ".env").stat().st_mode & 0o777 == 0o600
     assert all(".env" in (tmp_path / name).read_text().split() for name in (".gitignore", ".dockerignore"))
+
+
+def test_development_value_in_env_file_is_reported(tmp_path):
+    (tmp_path / ".env").write_text("DATABASE_URL=postgres://me@localhost/shop\n")
+    needs = replace(NEEDS, usage=SourceUsage(required={"DATABASE_URL"}))
+    assert write_files(tmp_path, needs, {})[-1].note == Mentions("DATABASE_URL", "localhost")
 
 
 def test_second_run_changes_nothing(tmp_path):

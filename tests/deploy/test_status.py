@@ -71,6 +71,22 @@ def test_services_are_shown_if_fogactors_status_cannot_run(fog, client, command,
     assert json.loads(out)["services"][0]["hosts"] == ["m1"]
 
 
+def test_exec_passes_on_the_options_and_the_exit_code(fog, client):
+    client.on("exec", "output\n", code=3)
+    assert fog("exec", "--user", "admin", "dlq", "list", "--json", "--user", "x")[:2] == (3, "output\n")
+    [call] = client.calls("exec")
+    assert call.words[-8:] == [
+        "FOGACTORS_NODE__USER=admin",
+        "c0ffee",
+        "fogactors",
+        "dlq",
+        "list",
+        "--json",
+        "--user",
+        "x",
+    ]
+
+
 def test_missing_stack_is_an_error(fog, client):
     on_services(client, ([], []))
     code, _, err = fog("status")

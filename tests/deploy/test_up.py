@@ -43,6 +43,14 @@ def test_first_deployment_starts_servers_before_the_application(fog, swarm):
     assert swarm.deployments == [["settings"], [*BROKERS, "redis"], ["postgres"], [*EXECUTORS, *ROLES]]
 
 
+def test_interrupted_first_deployment_can_be_repeated(fog, swarm):
+    swarm.before_deployment = lambda names: signal.raise_signal(signal.SIGINT) if "redis" in names else None
+    assert fog("up")[0] == 130
+    swarm.before_deployment = lambda _: None
+    code, _, err = fog("up")
+    assert (code, err) == (0, Mentions("console", "http://m1:8460"))
+
+
 def test_passwords_become_secrets_and_are_never_shown(fog, swarm):
     _, out, err = fog("up")
     passwords = {name: value for name, value in read_env(Path(".env")).items() if name in PASSWORDS}

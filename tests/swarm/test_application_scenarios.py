@@ -33,7 +33,7 @@ WEB_SERVICE = """
   web:
     image: ${FOG_IMAGE}
     entrypoint: [python, web.py]
-    environment: {FOGACTORS_NODE__USER: submitter}
+    environment: {<<: *environment, FOGACTORS_NODE__USER: submitter}
     ports: [{target: 8000, published: 8000, mode: host}]
     deploy: {placement: {constraints: [node.hostname == manager3]}}
 """

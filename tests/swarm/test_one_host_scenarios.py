@@ -20,6 +20,7 @@ def project(bed: Testbed) -> UserProject:
 def test_one_broker_runs_tasks_and_reports_no_redundancy(project: UserProject) -> None:
     with project.under_load():
         assert project.wait_no_problems()["notes"] == [Mentions("no redundancy")]
+    assert "work.shop" in project.deploy("exec", "queues", "work.*")
     assert project.containers(*SERVERS).keys() == {"rabbitmq1", "redis"}
 
 

@@ -107,7 +107,7 @@ class UserProject:
 
     def _run(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = (self._venv / "bin/fogactors", "deploy", *words)
-        options = {"cwd": self.folder, "env": self.environment, "capture_output": True, "text": True}
+        options = {"cwd": self.folder, "env": self.environment, "input": "", "capture_output": True, "text": True}
         return subprocess.run(command, **options, timeout=_COMMAND_S, check=False)
 
     def append(self, name: str, text: str) -> None:

@@ -43,6 +43,7 @@ def backup(
         print_json({"folder": str(folder), "copy": copy, "bytes": sizes})
         return
     print(f"{folder}: " + ", ".join(f"{name} {size:,} bytes" for name, size in sizes.items()))
+    print("not included: .env, queued messages, and the volumes of added services")
 
 
 def restore(

@@ -8,7 +8,7 @@ import typer
 
 from fogactors.cli.deploy.backups import backup, restore
 from fogactors.cli.deploy.init import init
-from fogactors.cli.deploy.monitor import logs, rabbitmq, redis, status
+from fogactors.cli.deploy.monitor import execute, logs, rabbitmq, redis, status
 from fogactors.cli.deploy.prepare import build, certs, doctor, label, path, secrets
 from fogactors.cli.deploy.releases import down, rollback, scale, up
 
@@ -22,3 +22,5 @@ deploy = typer.Typer(help="Deploy your application to Docker Swarm, and manage i
 for panel, commands in _PANELS.items():
     for command in commands:
         deploy.command(rich_help_panel=panel)(command)
+# The options after the first argument belong to the command that is run.
+deploy.command("exec", rich_help_panel="Operate", context_settings={"allow_interspersed_args": False})(execute)

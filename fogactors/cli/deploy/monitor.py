@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated, Final
 
 import typer
@@ -18,7 +19,15 @@ from fogactors.cli.deploy.common import (
 )
 from fogactors.cli.status import EXIT_PROBLEM, problem_lines, problems_json
 from fogactors.deploy.docker import service_states
-from fogactors.deploy.inside import broker_view, container_of, in_redis, local_redis, redis_info, replication
+from fogactors.deploy.inside import (
+    broker_view,
+    container_of,
+    fogactors_command,
+    in_redis,
+    local_redis,
+    redis_info,
+    replication,
+)
 from fogactors.deploy.problems import reported_problems, service_problems
 from fogactors.deploy.stack import BROKERS, SINGLE
 from fogactors.errors import ConfigError
@@ -44,6 +53,8 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
     problems = [*service_problems(states), *reported_problems(client, stack)]
     has_one_broker = [state.name for state in states if state.name in BROKERS] == [BROKERS[0]]
     notes = [NO_REDUNDANCY] if has_one_broker else []
+    if any(not problem.fix.startswith("fogactors deploy") for problem in problems):
+        notes.append("to run a command such as `fogactors dlq list` on the stack, use `fogactors deploy exec dlq list`")
     if json:
         print_json({**problems_json(problems), "notes": notes, "services": states})
     else:
@@ -51,11 +62,28 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
     raise typer.Exit(EXIT_PROBLEM if problems else 0)
 
 
+def execute(
+    arguments: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="A fogactors command, e.g. dlq list.")],
+    user: Annotated[
+        str, typer.Option("--user", metavar="NAME", help="The user to log in as, e.g. admin.")
+    ] = "operator",
+    stack: StackName = "fog",
+) -> None:
+    """Run a fogactors command on the stack's network, such as `dlq list`, `queues` or `task status ID`.
+
+    Run this on a manager that has a broker. The command runs in that broker's container, so it can use neither your
+    code nor your files."""
+    client = docker_client()
+    terminal = ("--tty",) if sys.stdin.isatty() and sys.stdout.isatty() else ()
+    command = fogactors_command(client, stack, user)
+    raise typer.Exit(client.attach("exec", "--interactive", *terminal, *command, *arguments))
+
+
 def logs(
-    service: Annotated[
-        str | None, typer.Argument(metavar="SERVICE", help="Service to show. Defaults to each service in turn.")
+    services: Annotated[
+        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Services to show in turn. Defaults to all.")
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines. Requires SERVICE.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines. Requires one SERVICE.")] = False,
     tail: Annotated[int, typer.Option("--tail", min=0, metavar="LINES", help="Lines to show per container.")] = 100,
     since: Annotated[
         str, typer.Option("--since", metavar="TIME", help="Show logs since this time, e.g. 10m or 2026-05-01T12:00:00.")
@@ -65,14 +93,13 @@ def logs(
     """Print the Docker logs of the stack's containers on all hosts."""
     client = docker_client()
     names = deployed_names(client, stack)
-    if service is not None and service not in names:
-        raise ConfigError(
-            f"service {service!r} does not exist in stack {stack!r}; available services: {', '.join(names) or 'none'}"
-        )
-    if service is None and follow:
-        raise ConfigError(f"--follow requires a service; choose one of {', '.join(names)}")
+    if unknown := [service for service in services or () if service not in names]:
+        available = ", ".join(names) or "none"
+        raise ConfigError(f"service {unknown[0]!r} does not exist in stack {stack!r}; available services: {available}")
+    if follow and len(services or ()) != 1:
+        raise ConfigError(f"--follow requires exactly one service; choose one of {', '.join(names)}")
     words = ["--tail", str(tail), *(["--since", since] if since else []), *(["--follow"] if follow else [])]
-    codes = [client.attach("service", "logs", *words, f"{stack}_{name}") for name in ([service] if service else names)]
+    codes = [client.attach("service", "logs", *words, f"{stack}_{name}") for name in services or names]
     raise typer.Exit(1 if any(codes) else 0)
 
 

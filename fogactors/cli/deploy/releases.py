@@ -30,6 +30,7 @@ from fogactors.deploy import services as stacks
 from fogactors.deploy.docker import (
     Docker,
     DockerFailed,
+    ServiceState,
     SwarmNode,
     deployed_services,
     nodes,
@@ -40,7 +41,7 @@ from fogactors.deploy.doctor import SwarmFinding, examine, needs_of, query_hosts
 from fogactors.deploy.env import add_values, check_passwords, warnings
 from fogactors.deploy.images import Images
 from fogactors.deploy.labels import apply_labels, labels_to_deploy_on, layout_of
-from fogactors.deploy.override import uses_routing_mesh
+from fogactors.deploy.override import IMAGE, host_ports, uses_routing_mesh
 from fogactors.deploy.project import Project
 from fogactors.deploy.release import ReleaseHistory, read_history
 from fogactors.deploy.rollout import Rollout, deploy_release
@@ -48,7 +49,9 @@ from fogactors.deploy.secrets import create, missing, prune
 from fogactors.deploy.stack import Stack
 from fogactors.errors import ConfigError
 
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and change nothing in the swarm.")]
+DryRun = Annotated[
+    bool, typer.Option("--dry-run", help="Show what would change, without deploying it. This may build images.")
+]
 
 
 def up(
@@ -117,6 +120,7 @@ def rollback(dry_run: DryRun = False, wait: Wait = 600.0, stack: StackName = "fo
     previous = history.previous() if history else None
     if previous is None:
         raise ConfigError(f"stack {stack!r} has no earlier release to roll back to")
+    report(f"returning to the release with the image {previous.current.application.variables[IMAGE]}")
     rollout = Rollout(client, previous.current, deployed_services(client, stack), wait, report)
     rollout.check()
     _show_plan(rollout, {})
@@ -203,11 +207,19 @@ def _finish(rollout: Rollout, history: ReleaseHistory, *, json: bool) -> None:
     removed = _prune(client, stack.name, history) if rollout.step_s else []
     states = service_states(client, stack.name)
     print_states(states, json=json, more={"changes": rollout.changes, "removed": removed})
+    _report_console(stack, states)
     if len(stack.brokers) == 1:
         report(NO_REDUNDANCY)
     if rollout.step_s and not all(service.is_converged for service in states):
         report("the release was deployed, but some services are not running; see `fogactors deploy status`")
         raise typer.Exit(EXIT_PROBLEM)
+
+
+def _report_console(stack: Stack, states: Sequence[ServiceState]) -> None:
+    scheme = "https" if "tls_key" in stack.definitions("secrets") else "http"
+    hosts = [host for service in states if service.name == "console" for host in service.hosts]
+    for host, port in zip(hosts, host_ports(stack.services["console"]), strict=False):
+        report(f"the console is at {scheme}://{host}:{port}; sign in with FOG_CONSOLE_TOKEN from .env")
 
 
 def _prune(client: Docker, stack: str, history: ReleaseHistory) -> list[str]:
