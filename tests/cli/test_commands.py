@@ -11,8 +11,8 @@ from fogactors.cli.main import app
 
 NO_DATA = {"run", "worker", "up", "demo", "cluster recover"}
 """Long-running commands that print progress instead of data. `demo` writes its results to a JSON Lines file."""
-OWN_FORMAT = {"topology export", "dlq export", "access redis-acl"}
-"""Commands whose output is already JSON or is in another program's format."""
+OWN_FORMAT = {"topology export", "dlq export", "access redis-acl", "deploy logs", "deploy exec", "deploy path"}
+"""Commands whose output is already JSON, is only a path, or is in another program's format."""
 
 
 def leaves(command, prefix=""):

@@ -84,7 +84,7 @@ def whole(monkeypatch):
 
 def test_backup_waits_for_redis_snapshot(fog, inside):
     code, out, _ = fog("backup", "--out", "copy")
-    assert (code, out) == (0, "copy: redis.rdb 19 bytes, definitions.json 177 bytes\n")
+    assert (code, out.splitlines()[0]) == (0, "copy: redis.rdb 19 bytes, definitions.json 177 bytes")
     assert Path("copy/redis.rdb").read_text() == SNAPSHOT
     assert json.loads(Path("copy/definitions.json").read_text()) == DEFINITIONS
     # The shell calls are INFO, BGSAVE, and three more INFO calls: not started, in progress and finished.

@@ -69,6 +69,8 @@ STRUCTS = {
     "relay_request": "edge.client:Relayed",
     "relay_reply": "edge.client:RelayReply",
     "uplink_status": "edge.client:UplinkStatus",
+    # The releases that `fogactors deploy` stores in a swarm.
+    "release_history": "deploy.release:ReleaseHistory",
     # The data directory.
     "saved_message": "embedded.broker.log:_Record",
     "saved_exchange": "wire.topology:Exchange",
