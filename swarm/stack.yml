@@ -32,6 +32,7 @@ x-settings: &settings {type: volume, source: settings, target: /srv/fogactors, r
 x-where: &where
   FOGACTORS_BUS__URL: amqp://${FOG_BROKERS:-rabbitmq1,rabbitmq2,rabbitmq3}/%2Ffog
   FOGACTORS_STORE__URL: ${FOG_STORE_URL:-redis://redis:6379/0}
+  FOGACTORS_TASKS__MODULES: "" # Only the executors have the modules that actors.toml may list.
 
 x-logins: &logins
   FOGACTORS_USERS__ADMIN__LOGIN: ${MQ_ADMIN_USER:-admin}

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +37,7 @@ from fogactors.deploy.stack import EXECUTORS, Document, Layout, Stack, bundled_s
 from fogactors.errors import ConfigError
 from fogactors.roles.cluster.applied import file_fingerprint
 from fogactors.runtime.config.check import check
+from fogactors.runtime.config.load import setting_error
 from fogactors.runtime.config.settings import DEFAULT_FILE, Settings, load, updated
 from fogactors.runtime.workers.parent import EXIT_MARGIN_S
 
@@ -43,6 +45,8 @@ OVERRIDE_FILE: Final = "stack.override.yml"
 
 _SECTIONS: Final[Mapping[str, Kind]] = {"secrets": "secret", "configs": "config"}
 _APPLICATION_VARIABLES: Final = ("FOG_TASKS_SERVICE", "FOG_TASKS_MODULES")
+_PER_PROCESS: Final = ("node.name", "cluster.node", "bus.management_url", "tls.enabled", "uplink.token")
+"""The settings that a development `actors.toml` may have, but that would break the stack's services."""
 _USER_PASSWORD: Final = re.compile(r"FOGACTORS_USERS__(\w+)__PASSWORD")
 _SECONDS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _NO_ENGINE: Final = "no-engine.sock"
@@ -111,6 +115,10 @@ class Project:
         stack = release.stack()
         for text in mistakes(stack):
             raise ConfigError(f"{self._override_path}: {text}")
+        for key in _PER_PROCESS:
+            if self._settings.source(key) != "default" and attrgetter(key)(self._settings):
+                text = "all services of the stack read this file, so remove this key; use a variable where you need it"
+                raise setting_error(str(self._settings_path), key, text)
         for name, service in stack.services.items():
             for text in self._settings_mistakes(name, service):
                 raise ConfigError(text)
@@ -142,7 +150,9 @@ class Project:
         """Return the application, and add its secrets and configs to `files`."""
         path = self._settings_path
         cluster = msgspec.structs.replace(self._settings.cluster, node="any")
-        own = {name: self.values[name] for name in _APPLICATION_VARIABLES if name in self.values}
+        tasks = self._settings.tasks
+        own = {"FOG_TASKS_SERVICE": tasks.service, "FOG_TASKS_MODULES": ",".join(tasks.modules)}
+        own |= {name: self.values[name] for name in _APPLICATION_VARIABLES if name in self.values}
         own[IMAGE] = image
         own["FOG_CLUSTER_SETTINGS"] = hashlib.sha256(msgspec.json.encode(cluster)).hexdigest()[:8]
 
@@ -177,10 +187,7 @@ class Project:
 
     @cached_property
     def _settings(self) -> Settings:
-        return self._load_settings({})
-
-    def _load_settings(self, environment: Mapping[str, str]) -> Settings:
-        return updated(load(self._settings_path, environment, default_ok=False), {"tasks.modules": ()})
+        return load(self._settings_path, {}, default_ok=False)
 
     def _settings_mistakes(self, name: str, service: Document) -> Iterator[str]:
         """Describe the problems that would stop a service when it loads `actors.toml` and its variables."""
@@ -197,8 +204,8 @@ class Project:
 
         # The secret files, including the user's password, exist only in the container.
         known = {key: value for key, value in environment.items() if not key.endswith("_FILE") and key != USER}
-        settings = self._load_settings(known)
-        for finding in check(settings):
+        settings = load(self._settings_path, known, default_ok=False)
+        for finding in check(updated(settings, {"tasks.modules": ()})):  # The modules may need the image.
             if finding.level == "error":
                 yield f"{settings.source(finding.key)}: {finding.key}: {finding.text}"
         if name in EXECUTORS:

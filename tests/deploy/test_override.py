@@ -219,6 +219,7 @@ def test_mistake_is_rejected_before_anything_is_built_or_changed(fog, deployed, 
         ("[tasks]\ntime_limit = 5", ("actors.toml", "time_limit_s")),
         ("[users]\nadmin = {roles = ['admin']}", ("actors.toml", "[users] lacks")),
         ("[tiers]\nsmall = {cpu = 1, memory_mb = 100, slots = 1}", ("actors.toml", "[tiers] lacks light")),
+        ("[node]\nname = 'laptop'", ("actors.toml", "[node] name")),
         ("[shutdown]\ntimeout_s = 300", "stop_grace_period"),
     ],
 )
@@ -227,6 +228,15 @@ def test_invalid_settings_are_rejected_before_anything_changes(fog, deployed, te
     code, _, err = fog("up")
     assert (code, err) == (2, Mentions(message))
     assert not deployed.changed_anything
+
+
+def test_only_executors_import_the_task_modules_in_the_settings(fog, swarm):
+    write("actors.toml", "[tasks]\nmodules = ['shop', 'billing']")
+    assert fog("up")[0] == 0
+    del swarm.definitions["settings"]
+    modules = {name: found["environment"]["FOGACTORS_TASKS__MODULES"] for name, found in swarm.definitions.items()}
+    assert {name for name, value in modules.items() if value} == {"fog-node-1", "fog-node-2", "fog-node-3"}
+    assert modules["fog-node-1"] == "shop,billing"
 
 
 def test_dollar_sign_in_a_used_variable_is_not_dropped_silently(fog, deployed):
