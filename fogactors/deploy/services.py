@@ -32,8 +32,9 @@ def deploy(docker: Docker, stack: Stack, services: Collection[str]) -> None:
     """Run `docker stack deploy` for the given services. Raises `DockerFailed`."""
     if not services:
         return
-    # Without a registry, Docker would look up the names of the local images on Docker Hub.
-    resolve = "always" if stack.variables.get("FOG_REGISTRY") else "never"
+    # With `always`, a tag that has moved would restart an unchanged service. Without a registry, Docker would look up
+    # the names of the local images on Docker Hub.
+    resolve = "changed" if stack.variables.get("FOG_REGISTRY") else "never"
     options = ("--with-registry-auth", "--resolve-image", resolve)
     with tempfile.TemporaryDirectory(prefix="fog-stack-") as temp_dir:
         files = [word for path in labeled(stack).write(services, Path(temp_dir)) for word in ("-c", str(path))]
