@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import groupby
 from typing import Any, Final
 
 from fogactors.deploy.docker import (
@@ -174,13 +175,13 @@ class Rollout:
             sources = {name: f"{self.stack.name}_{name}" for name in late}
         for name, source in sources.items():
             self.report(f"{name} did not start; its log ends with:")
-            for line in readable_log(self.docker.logs(source, _LOG_LINES)):
+            for line in _readable_log(self.docker.logs(source, _LOG_LINES)):
                 self.report(f"    {line}")
 
 
-def readable_log(text: str) -> list[str]:
-    """Return the lines of a container's log, with JSON records as text, and without repeated records."""
-    records = dict.fromkeys(map(_readable_record, text.splitlines()))
+def _readable_log(text: str) -> list[str]:
+    """Return the lines of a container's log, with JSON records as text, and without immediate repetitions."""
+    records = [record for record, _ in groupby(map(_readable_record, text.splitlines()))]
     return "\n".join(records).splitlines()
 
 

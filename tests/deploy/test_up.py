@@ -243,6 +243,13 @@ def test_broken_release_is_rolled_back_in_every_service(fog, deployed):
     assert not any("UpdateStatus" in service for service in deployed.services.values())
 
 
+def test_traceback_in_a_json_log_is_shown_as_text(fog, swarm):
+    record = json.dumps({"ts": "12:00", "level": "error", "message": "failed", "traceback": "Traceback\nKeyError: 'a'"})
+    swarm.client.on("service logs", f"{record}\n{record}\n")
+    swarm.is_broken = lambda name, _: name == "fog-node-1"
+    assert fog("up")[2].splitlines().count("    KeyError: 'a'") == 1
+
+
 def test_broken_first_release_shows_its_log(fog, swarm):
     swarm.is_broken = lambda name, _: name == "fog-node-1"
     code, _, err = fog("up")
