@@ -71,7 +71,7 @@ async def test_damaged_writes_are_never_removed(part):
         await cut_power(server, DAMAGED[part])
         [file] = server.home.glob("appendonlydir/*.incr.aof")
         with file.open("rb") as stream:  # A failed start deletes the test server's directory.
-            with pytest.raises(ServiceFailed, match="make restore"):
+            with pytest.raises(ServiceFailed, match="deploy restore"):
                 await server.start()
             assert stream.read().endswith(DAMAGED[part])
 
@@ -81,5 +81,5 @@ async def test_damaged_base_file_requires_manual_repair():
         await cut_power(server, b"")
         [file] = server.home.glob("appendonlydir/*.base.rdb")
         file.write_bytes(file.read_bytes().replace(b"ctime", b"btime"))
-        with pytest.raises(ServiceFailed, match="make restore"):
+        with pytest.raises(ServiceFailed, match="deploy restore"):
             await server.start()
