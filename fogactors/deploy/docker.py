@@ -43,7 +43,7 @@ class DockerFailed(FogError):
         self.output = output
 
 
-class StartFailed(DockerFailed):
+class ServiceStartFailed(DockerFailed):
     """A failure of a service whose containers exit or do not pass their health check."""
 
     def __init__(self, service: str, task: FailedTask | None) -> None:
@@ -358,7 +358,7 @@ def wait_converged(
         polls: The number of consecutive queries in which all tasks must be running.
 
     Raises:
-        StartFailed: Tasks keep failing, or Docker has paused or rolled back an update.
+        ServiceStartFailed: Tasks keep failing, or Docker has paused or rolled back an update.
         DockerFailed: Tasks are still missing after the timeout.
     """
     deadline = time.monotonic() + timeout
@@ -379,7 +379,7 @@ def wait_converged(
         for state in states:
             failures = [task for task in state.failures if task not in earlier]
             if has_failed(state.update) or len(failures) >= crashes:
-                raise StartFailed(state.name, failures[-1] if failures else None)
+                raise ServiceStartFailed(state.name, failures[-1] if failures else None)
         if lacking and time.monotonic() >= deadline:
             raise DockerFailed(f"services not ready after {timeout:g} s: {text}")
         if lacking and text != reported:

@@ -14,7 +14,7 @@ from fogactors.deploy.docker import (
     Docker,
     DockerFailed,
     Progress,
-    StartFailed,
+    ServiceStartFailed,
     deployed_services,
     service_states,
     wait_converged,
@@ -167,7 +167,7 @@ class Rollout:
 
     def _report_logs(self, error: DockerFailed, names: Collection[str]) -> None:
         """Show the output of the container that failed, or of the services that did not start in time."""
-        if isinstance(error, StartFailed) and error.task:
+        if isinstance(error, ServiceStartFailed) and error.task:
             sources = {error.service: error.task.id}
         else:
             states = service_states(self.docker, self.stack.name)

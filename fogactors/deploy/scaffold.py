@@ -57,7 +57,7 @@ x-executor: &executor
 
 @dataclass(frozen=True, slots=True)
 class ApplicationNeeds:
-    """What an application needs from a deployment.
+    """The requirements of an application's deployment.
 
     Args:
         command: The arguments of `fogactors` that start its worker.
@@ -82,7 +82,7 @@ class ApplicationNeeds:
 
 @dataclass(frozen=True, slots=True)
 class FileOutcome:
-    """What happened to a file. `note` describes what the user still has to do."""
+    """The result of writing one file. `note` describes any remaining steps for the user."""
 
     file: str
     action: Literal["created", "extended", "kept"]

@@ -221,7 +221,7 @@ def test_removed_service_is_removed_unless_it_was_created_manually(fog, deployed
     assert deployed.services.keys() & {"mine", "manual"} == {"manual"}
 
 
-def test_service_whose_host_is_down_is_reported_but_not_awaited(fog, deployed):
+def test_unavailable_host_does_not_block_a_release(fog, deployed):
     deployed.stranded.add("fog-node-2")
     code, out, _ = release(fog, deployed, "2")
     assert (code, out) == (1, Mentions("fog-node-2", "no suitable node"))
