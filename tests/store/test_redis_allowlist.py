@@ -208,6 +208,7 @@ ALLOWED_EVERYWHERE = {
     "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())
     + " bgrewriteaof bgsave client|kill client|list dbsize evalsha exec hgetall hlen info keys lastsave latency|latest"
     " llen lrange memory|usage multi role save scan script|kill script|load slowlog|get ttl xlen",
+    "redis-admin": "acl|load",
 }
 
 
