@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S
-from fogactors.edge.protocol import CancelRequest, Operation, Where, error_of
+from fogactors.edge.protocol import error_of
 from fogactors.embedded.store.protocol import UPLINK
 from fogactors.errors import (
     BusUnavailable,
@@ -40,6 +40,7 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.util.entropy import random_hex
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskMessage, TaskResult
+from fogactors.wire.operations import CancelRequest, Operation, Where
 
 WHERE_S: Final = 5.0
 """The timeout in seconds for reading an offloaded task's status from the center. The fallback is the site's record."""

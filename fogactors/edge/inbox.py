@@ -27,7 +27,6 @@ from fogactors.edge.protocol import (
     NORMAL_RANK,
     Mail,
     OutcomeRequest,
-    Parcel,
     Poll,
     SiteCommand,
     Ticket,
@@ -57,6 +56,7 @@ from fogactors.util.clock import loop_time
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
+from fogactors.wire.operations import Parcel
 from fogactors.wire.topology import DLX, Topology
 
 SPACE_WAIT_S: Final = 1200.0

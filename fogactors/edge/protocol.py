@@ -7,18 +7,21 @@ leaves its central queue only after the site has saved it.
 The AMQP `correlation_id` of a request is `<instance>:<number>`, where the instance identifies the site's process. If
 a request fails, the `type` of its reply names a class in `fogactors.errors`, and the body is the error message.
 
+The operations of a site's clients are in `fogactors.wire.operations`. Their replies are parcels.
+
 IDs are those that the site has chosen. The gateway converts them with `fogactors.wire.ids.scoped`.
 """
 
 # This module does not postpone annotations, because msgspec would recompile them on the first use of each type.
 from datetime import timedelta
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from fogactors import errors
 from fogactors.util.timeline import Epochs
 from fogactors.wire.messages import Count, Number, Seconds
+from fogactors.wire.operations import Blob, CallRequest, Id, Operation, Parcel
 
 VERSION: Final = "site/1"
 """The AMQP `type` of a request. A gateway rejects any other version."""
@@ -40,19 +43,6 @@ MAX_REMOTE_SPAN: Final = timedelta(days=365)
 """The longest duration that the gateway accepts when it converts a site's times."""
 MIN_TIMEOUT_S: Final = 0.001
 """The shortest timeout of a call, in seconds. For an actor message, a timeout of 0 would mean a `tell`."""
-
-Id = Annotated[str, Meta(min_length=1, max_length=900)]
-
-
-class Blob(Struct, frozen=True, array_like=True):
-    """A large message or a payload, which is transferred in parts. Its ID is a `content_id`."""
-
-    id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-    size: Count
-
-
-Parcel = bytes | Blob
-"""The body of a message. A large body, and any payloads that a body refers to, are transferred separately."""
 
 
 class Ticket(Struct, frozen=True, array_like=True):
@@ -256,41 +246,6 @@ class Download(SiteRequest, frozen=True):
     size: Annotated[int, Meta(ge=0, le=MAX_PART_BYTES)]
 
 
-# -- the operations of the site's clients, whose replies are parcels that contain JSON
-
-
-class CancelRequest(SiteRequest, frozen=True, tag="Cancel"):
-    """A request to cancel a task or a flow, and to wait up to `wait_s` for its worker. Returns a `Cancellation`."""
-
-    task_id: Id
-    name: Annotated[str, Meta(max_length=1000)] = ""
-    wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
-
-
-class Where(SiteRequest, frozen=True):
-    """A request for a `TaskStatus`."""
-
-    task_id: Id
-
-
-class FlowRequest(SiteRequest, frozen=True):
-    """A request to read or resume a flow. See `QueryFlow`."""
-
-    service: str
-    method: Literal["state", "steps", "resume"]
-    flow_id: Id
-    args: tuple[Count, ...] = ()
-
-
-class CallRequest(SiteRequest, frozen=True, tag="Call"):
-    """An `RpcRequest`, or an `ActorMessage` that expects a reply. Returns an `RpcReply` or an `ActorReply`."""
-
-    kind: Literal["rpc", "ask"]
-    message: Parcel
-    timeout_s: Seconds
-
-
-Operation = CancelRequest | Where | FlowRequest | CallRequest
 AnyRequest = (
     Beat | HealthRequest | Forward | OfferRequest | UploadRequest | OutcomeRequest | Poll | Download | Operation
 )
@@ -301,7 +256,7 @@ def rank_of(queue: str) -> int:
     return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], NORMAL_RANK)
 
 
-def timeout_of(request: SiteRequest) -> float:
+def timeout_of(request: AnyRequest) -> float:
     """Return the gateway's timeout for a request, in seconds."""
     match request:
         case Poll():

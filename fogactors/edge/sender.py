@@ -12,17 +12,7 @@ from msgspec.structs import replace
 
 from fogactors.core import Events
 from fogactors.edge.backlog import Backlog, Expired
-from fogactors.edge.protocol import (
-    EVENT_QUEUE,
-    CancelRequest,
-    Forward,
-    Forwarded,
-    Item,
-    Parcel,
-    error_of,
-    is_permanent,
-    rank_of,
-)
+from fogactors.edge.protocol import EVENT_QUEUE, Forward, Forwarded, Item, error_of, is_permanent, rank_of
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.broker.channel import MemoryDelivery, StoredMessage
 from fogactors.embedded.broker.shovel import Batch, Errors, attempt_all
@@ -36,6 +26,7 @@ from fogactors.tasks.payloads.retries import PERMANENT
 from fogactors.util.clock import utc_now
 from fogactors.util.timeline import STEP_S
 from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
+from fogactors.wire.operations import CancelRequest, Parcel
 from fogactors.wire.topology import DLX
 
 CHECK_S: Final = 1.0

@@ -24,17 +24,7 @@ from fogactors.bus.link import OPEN_TIMEOUT_S
 from fogactors.core.scopes import background
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
-from fogactors.edge.protocol import (
-    MAX_PART_BYTES,
-    VERSION,
-    Blob,
-    Download,
-    Parcel,
-    SiteRequest,
-    UploadRequest,
-    error_of,
-    timeout_of,
-)
+from fogactors.edge.protocol import MAX_PART_BYTES, VERSION, AnyRequest, Download, UploadRequest, error_of, timeout_of
 from fogactors.embedded.journal import Journal
 from fogactors.errors import BusUnavailable, FogError, PayloadLost, QueueFull
 from fogactors.runtime.config.settings import Settings
@@ -44,6 +34,7 @@ from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import new_rng, random_hex
+from fogactors.wire.operations import Blob, Parcel
 from fogactors.wire.sites import ingress, reply_queue
 
 MIN_WINDOW: Final = 4 * 1024
@@ -250,7 +241,7 @@ class Uplink:
         if not self.is_connected:
             raise BusUnavailable(f"the uplink of site {self.name} is down: {self.error or 'it has not connected yet'}")
 
-    async def request(self, request: SiteRequest, returns: Any = None, timeout_s: float | None = None) -> Any:
+    async def request(self, request: AnyRequest, returns: Any = None, timeout_s: float | None = None) -> Any:
         """Send a request, and return its reply or raise its error. A missing reply breaks the connection."""
         if self._broken is None:
             self.require_connection()

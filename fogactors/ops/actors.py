@@ -207,7 +207,9 @@ async def send(store: Store, message: ActorMessage, idempotency_ttl_s: float) ->
     check_key("actor key", key, OUTBOX)
     await store.read_clock()
     async with Sender(service, store, None, None, idempotency_ttl_s=idempotency_ttl_s).open() as sender:
-        return await sender.send(message)
+        if message.timeout_s:
+            return await sender.ask(message)
+        return await sender.tell(message)
 
 
 async def report(store: Store, address: str, limit: int) -> ActorReport | None:

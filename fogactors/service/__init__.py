@@ -1,7 +1,7 @@
 """The `Service` class, which is the main API for applications, and the `task` decorator of the default service.
 
-Start reading at `service`. `internals` holds its state, `link` is its connection to the servers, and `worker` runs its
-tasks and handlers. `blocking` provides the same API to synchronous code.
+Start reading at `service`. `internals` holds its state, `link` connects it to the servers, `client` implements its
+operations, and `worker` runs its tasks and handlers. `blocking` provides the same API to synchronous code.
 """
 
 from typing import Final

@@ -1,57 +1,48 @@
-"""Connect durable actors to their service: route messages, stage a turn's tasks and events, and run the host."""
+"""Connect durable actors to their service: route messages, publish the outboxes, and run the host."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
-from msgspec import Raw, json
-from msgspec.structs import replace
+from msgspec import Raw
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
-from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable, UsageError
-from fogactors.features.actors.context import required_turn
+from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
 from fogactors.features.actors.fallback import FallbackConsumer, FallbackQueue
 from fogactors.features.actors.host import RELEASE_S, Host, HostConfig
 from fogactors.features.actors.store import ActorStore
 from fogactors.features.actors.turn import (
     FLOW_KIND,
-    MAX_MESSAGE_BYTES,
     OUTGOING,
     RELEASE_KIND,
     ActorSnapshot,
-    Turn,
-    check_size,
     current_turn,
 )
-from fogactors.features.messaging.events import create_event, event_of
 from fogactors.roles.background import CoroutineActor
+from fogactors.service.internals import internals_of
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.interception import sending
-from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.process.target import services
-from fogactors.tasks.task import TaskCall, TaskDef, call_of
+from fogactors.tasks.task import Work
 from fogactors.tasks.tiers import Amount
 from fogactors.util.tracing import correlation_id
-from fogactors.wire.codec import decode, encode
+from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorMessage, ActorReply, DeadLetter, EventMessage
 from fogactors.wire.topology import DLX, EVENTS
 
 if TYPE_CHECKING:
     from fogactors.features.actors.define import Method
     from fogactors.features.actors.outcomes import TaskFailure
-    from fogactors.features.flows.define import Flow
     from fogactors.features.messaging import Session
-    from fogactors.features.messaging.event import Event
+    from fogactors.service.client.direct import DirectClient
     from fogactors.service.internals import ServiceInternals
-    from fogactors.service.link import Link
     from fogactors.service.service import Service
     from fogactors.store import Store
 
@@ -64,56 +55,37 @@ class ServiceActors:
     def __init__(self, service: ServiceInternals) -> None:
         self._service = service
 
-    async def send(self, message: ActorMessage) -> ActorReply | None:
+    async def tell(self, message: ActorMessage) -> None:
         """Send a message to one of the service's actors, or add it to the caller's turn."""
-        service = self._service
-        message.correlation_id = correlation_id()
         turn = current_turn()
-        async with sending(message, message.address):
-            if turn is None:
-                return await service.connection.run(lambda link: link.send_to_actor(message), creates_work=True)
-            if message.idempotency_key:
-                raise UsageError("a message that a turn sends is delivered exactly once; remove its idempotency_key")
+        if turn is not None:
             sender_service = turn.address.partition("/")[0]
-            if sender_service != service.name:
-                await _check_same_store(_find(sender_service), service)
+            if sender_service != self._service.name:
+                await _check_same_store(_find(sender_service), self._service)
+        message.correlation_id = correlation_id()
+        async with sending(message, message.address):
+            await self._service.send(lambda client: client.tell(message))
 
-            message.depth = turn.message.depth + 1
-            message.sent_ms = turn.clock.latest_ms()
-            body = json.encode(message)
-            check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
-            turn.tell(message.address, body)
-            return None
+    async def ask(self, message: ActorMessage) -> ActorReply:
+        """Send a message to one of the service's actors, and return the reply."""
+        message.correlation_id = correlation_id()
+        async with sending(message, message.address):
+            return await self._service.send(lambda client: client.ask(message))
 
     async def read(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
         """Return an actor's record. See `Sender.read`."""
-        return await self._service.connection.run(lambda link: link.read_actor(address, known, timeout_s))
+        return await self._service.use(lambda client: client.read_actor(address, known, timeout_s))
 
-    async def submit(self, work: object, succeeded: Method, failed: Method, holder: str) -> tuple[str, str]:
+    async def submit(self, work: Work[Any], succeeded: Method, failed: Method, holder: str) -> tuple[str, str]:
         """Add work to the caller's turn, and return its service and ID."""
-        from fogactors.service.outcomes import check_work
+        from fogactors.service.outcomes import submit_awaited
 
-        task = check_work(work, succeeded, failed)
-        turn = required_turn("ctx")
-        if task is None:
-            empty_flow = await cast("Flow[Any]", work).submit()
-            return self._service.name, empty_flow.id
-        service = cast("ServiceInternals", task.service)
-
-        async def submit(link: Link) -> str:
-            staged = TurnLink(service.name, link, turn, holder)
-            if isinstance(work, TaskCall):
-                handle = await staged.submit(cast("TaskCall[Any]", work))
-                return handle.id
-            return await staged.submit_flow(cast("Flow[Any]", work))
-
-        work_id = await service.connection.run(submit)
-        return service.name, work_id
+        return await submit_awaited(self._service, work, succeeded, failed, holder)
 
 
 async def _check_same_store(own: ServiceInternals, other: ServiceInternals) -> None:
-    async def locate(link: Link) -> object:
-        return None if link.actors is None else link.actors.location
+    async def locate(client: DirectClient) -> object:
+        return None if client.actors is None else client.actors.location
 
     own_location = await own.connection.run(locate)
     other_location = await other.connection.run(locate)
@@ -128,53 +100,7 @@ def _find(name: str) -> ServiceInternals:
     service = services.get(name)
     if service is None:
         raise ConfigError(f"the worker has not imported service {name}; import it at the top of the actor's module")
-    return cast("ServiceInternals", service)
-
-
-class TurnLink:
-    """The replacement for a service's `Link` and its `Submitter` during a turn. It adds messages to the turn."""
-
-    def __init__(self, service: str, link: Link, turn: Turn, holder: str | None = None) -> None:
-        self._service = service
-        self._link = link
-        self._turn = turn
-        self._holder = holder
-        self.submitter = self
-
-    def __getattr__(self, name: str) -> NoReturn:
-        raise UsageError(
-            f"actor {self._turn.address}: a turn can only commit messages, tasks, flows and events; move other "
-            "operations, such as changing a schedule, to a task"
-        )
-
-    async def submit(self, task: TaskDef[..., Any] | TaskCall[Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
-        (handle,) = await self.submit_many([call_of(task, args, kwargs)])
-        return handle
-
-    async def submit_many(self, calls: Iterable[TaskCall[Any]]) -> list[Handle[Any]]:
-        handles: list[Handle[Any]] = []
-        for call in calls:
-            task = self._link.submitter.validate(call)
-            async with sending(task, task.origin or ""):
-                await self._link.submitter.store_payloads(task)
-                self._turn.publish(self._service, task.id, task, self._holder)
-            handles.append(Handle(task.id, call.task, self._link.submitter.results, name=task.name))
-        return handles
-
-    async def submit_flow(self, flow: Flow[Any]) -> str:
-        from fogactors.service.outcomes import stage_flow
-
-        message = await stage_flow(self._link, flow)
-        self._turn.enqueue(replace(message, method=f"{FLOW_KIND} {self._service}", holder=self._holder), ".flows")
-        return message.id
-
-    async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
-        event = create_event(source, event_type, data)
-        async with sending(event, EVENTS):
-            await self._link.session.attach(event, "data", Holder(f"event {event.event_id}", "event"))
-            check_size(f"event {event_type}", len(encode(event)), self._link.session.max_body)
-            self._turn.publish(self._service, event.event_id, event)
-        return event_of(event, data)
+    return internals_of(service)
 
 
 async def _publish(own: ServiceInternals, session: Session, message: ActorMessage) -> None:
@@ -187,17 +113,17 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
         await publish_dead_letter(session.bus, DLX, decode(body, DeadLetter), timeout=PUBLISH_TIMEOUT_S)
         return
 
-    async def publish(link: Link) -> None:
+    async def publish(client: DirectClient) -> None:
         from fogactors.service import outcomes
 
         if kind == OUTGOING[EventMessage]:
             event = decode(body, EventMessage)
             outgoing = Message(body, type="event", correlation_id=event.correlation_id)
-            await link.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
+            await client.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
         elif kind == RELEASE_KIND:
-            await outcomes.release(link, message.holder or "")
+            await client.release_results(message.holder or "")
         else:
-            await outcomes.publish_work(link, message, is_flow=kind == FLOW_KIND)
+            await outcomes.publish_work(client, message, is_flow=kind == FLOW_KIND)
 
     service = own if name == own.name else _find(name)
     await service.connection.run(publish)

@@ -18,7 +18,6 @@ from msgspec import Struct, field
 
 from fogactors.errors import BusUnavailable, StartFailed, StoreUnavailable, UsageError
 from fogactors.features.actors.turn import current_turn, outside_turn
-from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import Process, current_process
 from fogactors.util.timings import DEFAULT_TIMINGS
@@ -26,7 +25,7 @@ from fogactors.util.tracing import correlation_id, traced
 
 if TYPE_CHECKING:
     from fogactors.runtime.config.settings import Settings
-    from fogactors.service.link import Link
+    from fogactors.service.client.direct import DirectClient
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
@@ -105,28 +104,28 @@ class _LoopState(Struct):
     """The state of a connection in one event loop.
 
     Attributes:
-        lock: Held while the link opens or closes.
+        lock: Held while the client opens or closes.
         users: The number of active `async with` blocks.
         forwarded: The number of additional `async with` blocks whose calls are forwarded to another event loop.
     """
 
     lock: anyio.Lock = field(default_factory=anyio.Lock)
     stack: AsyncExitStack = field(default_factory=AsyncExitStack)
-    link: Link | None = None
+    client: DirectClient | None = None
     users: int = 0
     forwarded: int = 0
     is_closing: bool = False
 
 
 class ServiceConnection:
-    """A service's connection to the broker. It maintains one reference-counted `Link` per event loop.
+    """A service's connection to the broker. It maintains one reference-counted `DirectClient` per event loop.
 
     An in-memory broker can be used from only one event loop. With such a broker, the connection is pinned to the
     broker's loop, and calls from other loops are forwarded to that loop. In a worker process, it is pinned to the
     worker's loop; see `remote_hosts`.
     """
 
-    def __init__(self, title: str, open_link: Callable[[], AbstractAsyncContextManager[Link]]) -> None:
+    def __init__(self, title: str, open_link: Callable[[], AbstractAsyncContextManager[DirectClient]]) -> None:
         self._title = title
         self._open_link = open_link
         self._states: WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopState] = WeakKeyDictionary()
@@ -136,7 +135,7 @@ class ServiceConnection:
     @property
     def is_open(self) -> bool:
         """Whether the service is connected in the running event loop."""
-        return self._state.link is not None
+        return self._state.client is not None
 
     @property
     def pinned_loop(self) -> asyncio.AbstractEventLoop | None:
@@ -178,22 +177,22 @@ class ServiceConnection:
         finally:
             self._pinned[process] = previous
 
-    async def acquire(self, link: AbstractAsyncContextManager[Link] | None = None) -> None:
+    async def acquire(self, client: AbstractAsyncContextManager[DirectClient] | None = None) -> None:
         """Increment the connection's reference count, and open the connection if this is the first reference.
 
-        If `link` is given, it is opened instead of the service's default link.
+        If `client` is given, it is opened instead of the service's default client.
         """
         state = self._state
-        if link is None and self.pinned_loop not in (None, asyncio.get_running_loop()):
+        if client is None and self.pinned_loop not in (None, asyncio.get_running_loop()):
             state.forwarded += 1
         elif state.is_closing and correlation_id() is not None:
             state.users += 1  # Skip the lock, because `release` holds it while waiting for this task to finish.
         else:
             async with state.lock:
-                if state.link is None:
+                if state.client is None:
                     # Do not inherit the current trace or turn, because the connection outlives its first caller.
                     with traced(None), outside_turn():
-                        state.link = await state.stack.enter_async_context(link or self._open_link())
+                        state.client = await state.stack.enter_async_context(client or self._open_link())
                 state.users += 1
 
     async def release(self) -> None:
@@ -211,40 +210,38 @@ class ServiceConnection:
                     return
                 state.is_closing = True
                 try:
-                    if state.link is not None and state.link.drain is not None:
-                        await state.link.drain()  # Drain before closing, because running tasks need the connection.
-                    state.link = None
+                    if state.client is not None and state.client.drain is not None:
+                        await state.client.drain()  # Drain before closing, because running tasks need the connection.
+                    state.client = None
                     await state.stack.aclose()
                 finally:
                     state.is_closing = False
 
-    async def run(self, function: Callable[[Link], Awaitable[T]], creates_work: bool = False) -> T:
-        """Call `function` with the service's `Link`, in the event loop that owns the connection.
+    async def run(self, function: Callable[[DirectClient], Awaitable[T]], creates_work: bool = False) -> T:
+        """Call `function` with the service's `DirectClient`, in the event loop that owns the connection.
 
         Raises:
             UsageError: The service is not connected, its event loop is blocked, or `creates_work` is true and the
-                link no longer accepts work.
+                client no longer accepts work.
         """
         loop = self.pinned_loop
         if loop is not None and loop is not asyncio.get_running_loop():
             return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.start_timeout_s)
 
         state = self._state
-        if state.link is None and self.is_borrowed:
-            async with state.lock:  # In-process mode starts background jobs while the link is still opening.
+        if state.client is None and self.is_borrowed:
+            async with state.lock:  # In-process mode starts background jobs while the client is still opening.
                 pass
-        if state.link is None:
+        if state.client is None:
             await self._connect_in_worker()
-        if state.link is None and is_child_process():
-            await self.acquire()  # This link holds no connections, so it is never released.
-        if state.link is None:
+        if state.client is None:
             raise UsageError(
                 f"{self._title} is not connected; use it in an `async with` block, or use its `blocking` API"
             )
 
         if creates_work:
-            state.link.check()
-        return await function(state.link)
+            state.client.check()
+        return await function(state.client)
 
     async def _connect_in_worker(self) -> None:
         """If this process is a worker, connect until it exits."""

@@ -3,37 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec import Raw, Struct
 
 from fogactors.errors import TaskDefinitionError, UsageError
 from fogactors.features.actors.turn import current_turn
+from fogactors.features.messaging.rpc_reply import decode_reply
 from fogactors.service.connection import ServiceConnection
 from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.interception import sending
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.resources import Resource, Use
-from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import Registry, TaskCall, TaskDef, Work, call_of
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function
+from fogactors.wire.topology import EVENTS
 
 if TYPE_CHECKING:
     from fogactors.features.actors.define import ActorClient, ActorType
     from fogactors.features.flows.define import Flow
     from fogactors.features.flows.handle import FlowHandle
-    from fogactors.features.flows.store import FlowStore
-    from fogactors.features.flows.submit import Submission
-    from fogactors.service.actors import TurnLink
+    from fogactors.features.flows.model import FlowState, ResultPage, StepStatus
+    from fogactors.features.flows.submit import FlowSubmission
+    from fogactors.features.messaging.event import Event
     from fogactors.service.background import BackgroundJob
-    from fogactors.service.link import Link
+    from fogactors.service.client.base import Client
+    from fogactors.service.client.direct import DirectClient
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.service import Service
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.process.frames import ServiceOperation
+    from fogactors.tasks.process.target import RelayTarget
     from fogactors.wire.messages import TaskResult
 
 R = TypeVar("R")
@@ -117,27 +121,40 @@ class ServiceInternals:
 
     # -- the connection
 
-    def _open_link(self) -> AbstractAsyncContextManager[Link]:
-        if is_child_process() and not self.connects_in_child:
-            from fogactors.service.process import ProcessLink
+    @property
+    def is_relayed(self) -> bool:
+        """Whether this is a child process whose worker performs the service's operations."""
+        return is_child_process() and not self.connects_in_child
 
-            return nullcontext(cast("Link", ProcessLink(self.name)))
+    def _open_link(self) -> AbstractAsyncContextManager[DirectClient]:
+        if self.is_relayed:
+            raise UsageError(f"{self.title} has no connection in a child process; use a task without process=True")
         from fogactors.service.link import open_link
 
         return open_link(self.service)
 
-    def send(self, function: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
-        """Run a function that creates work. In an actor's turn, the work is sent only when the turn commits."""
+    def use(self, operation: Callable[[Client], Awaitable[T]], *, creates_work: bool = False) -> Awaitable[T]:
+        """Run an operation with the client for the caller's context. See `fogactors.service.client`."""
         turn = current_turn()
-        if turn is None:
-            return self.connection.run(function, creates_work=True)
-        from fogactors.service.actors import TurnLink
+        if self.is_relayed:
+            from fogactors.service.client.child import ChildClient
 
-        return self.connection.run(lambda link: function(cast("Link", TurnLink(self.name, link, turn))))
+            if turn is not None and creates_work:  # Only queries run in a child process.
+                raise UsageError(f"a query of actor {turn.address} cannot send anything; remove @query from the method")
+            return operation(ChildClient(self.name))
+        if turn is not None:
+            from fogactors.service.client.turn import TurnClient
+
+            return self.connection.run(lambda direct: operation(TurnClient(direct, turn)))
+        return self.connection.run(operation, creates_work)
+
+    def send(self, operation: Callable[[Client], Awaitable[T]]) -> Awaitable[T]:
+        """Run an operation that creates work. See `use`."""
+        return self.use(operation, creates_work=True)
 
     async def perform(self, operation: ServiceOperation) -> object:
         """Perform an operation for a task in a child process, and return the result to send to the task."""
-        from fogactors.service.process import perform
+        from fogactors.service.client.child import perform
 
         return await self.send(partial(perform, operation))
 
@@ -146,25 +163,22 @@ class ServiceInternals:
     async def submit(self, task: TaskDef[..., R] | TaskCall[R] | Flow[R], /, *args: Any, **kwargs: Any) -> Handle[R]:
         """Submit a task or a flow. See `Service.submit`."""
         if isinstance(task, Work) and not isinstance(task, TaskCall):
-            return await self._submit_flow(task, args, kwargs)
+            return await self.submit_flow(task, *args, **kwargs)
         call = call_of(task, args, kwargs)
         if call.task.returns_flow:  # Only a step can be replaced by a flow.
             from fogactors.features.flows.define import chain
 
             return await self.submit(chain(call))
         self._check_owner(call.task)
-        handle = await self.send(lambda link: link.submitter.submit(call))
+        handle = await self.send(lambda client: client.submit(call))
         return handle.of(self)
 
-    async def _submit_flow(self, flow: Flow[R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> FlowHandle[R]:
+    async def submit_flow(self, flow: Flow[R], /, *args: object, **kwargs: object) -> FlowHandle[R]:
+        """Submit a flow. See `Flow.submit` and `submission`."""
         if flow.first is None:
             return await flow.submit()
-        if current_turn() is not None and not (args or kwargs):
-            self._check_owner(flow.first)
-            flow_id = await self.send(lambda link: cast("TurnLink", link).submit_flow(flow))
-            return flow.restore_handle(flow_id, self)
         submission = await self.submission(flow, *args, **kwargs)
-        await self.connection.run(lambda _: submission.run())
+        await self.use(lambda _: submission.run())
         return submission.handle(self)
 
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
@@ -175,7 +189,7 @@ class ServiceInternals:
             return call
 
         checked_calls = map(checked, calls)
-        handles = await self.send(lambda link: link.submitter.submit_many(checked_calls))
+        handles = await self.send(lambda client: client.submit_many(checked_calls))
         return [handle.of(self) for handle in handles]
 
     async def submit_each(self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
@@ -196,31 +210,23 @@ class ServiceInternals:
 
     async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
         """Wait for a task to finish, and return its outcome. See `Handle.outcome`."""
-        if (turn := current_turn()) is not None:
-            raise UsageError(
-                f"actor {turn.address} cannot wait for a task, because tasks are submitted only when the turn commits; "
-                "use self.ctx.submit to receive the result as a message",
-                code="deadlock",
-            )
-        return await self.connection.run(lambda link: link.submitter.results.wait(task_id, timeout))
+        return await self.use(lambda client: client.wait(task_id, to_seconds(timeout)))
 
     async def fetch(self, value: Raw) -> object:
         """Download the payloads of a result, and return an object that keeps them in the cache."""
-        return await self.connection.run(lambda link: link.submitter.results.fetch(value))
+        return await self.use(lambda client: client.fetch(value))
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`."""
-        if current_turn():
-            return []
-        return await self.connection.run(lambda link: link.submitter.results.read_many(task_ids))
+        return await self.use(lambda client: client.read_many(task_ids))
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. See `Handle.cancel`."""
-        return await self.connection.run(lambda link: link.submitter.results.cancel(task_id, name=name))
+        return await self.use(lambda client: client.cancel(task_id, name=name))
 
     async def where(self, task_id: str) -> TaskStatus:
         """Return the status of a task. See `Handle.status`."""
-        return await self.connection.run(lambda link: link.submitter.results.where(task_id))
+        return await self.use(lambda client: client.where(task_id))
 
     # -- flows
 
@@ -242,7 +248,7 @@ class ServiceInternals:
 
         return outline(task, returned)
 
-    async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> Submission[R]:
+    async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> FlowSubmission[R]:
         """Prepare the submission of a flow without starting it.
 
         Raises:
@@ -252,22 +258,44 @@ class ServiceInternals:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
         if flow.first is not None:
             self._check_owner(flow.first)
-        return await self.send(lambda link: link.flows.submission(flow))
 
-    async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
-        """Run a query against the flow store."""
-        return await self.connection.run(lambda link: question(link.flows.advancer.flows))
+        async def prepare(client: Client) -> FlowSubmission[R]:
+            flow_id = await client.new_flow_id()
+            return client.flow_submission(flow, flow_id)
+
+        return await self.send(prepare)
+
+    async def flow_state(self, flow_id: str) -> FlowState | None:
+        """Return the state of a flow. See `FlowStore.state`."""
+        return await self.use(lambda client: client.flow_state(flow_id))
+
+    async def flow_results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
+        """Return a page of a node's results. See `FlowStore.results`."""
+        return await self.use(lambda client: client.flow_results(flow_id, node, start))
+
+    async def flow_steps(self, flow_id: str, start: int) -> list[StepStatus]:
+        """Return a page of a flow's steps. See `FlowStore.steps`."""
+        return await self.use(lambda client: client.flow_steps(flow_id, start))
 
     async def resume_flow(self, flow_id: str) -> bool:
         """Resume a failed flow. See `FlowHandle.resume`."""
-        return await self.send(lambda link: link.flows.advancer.resume(flow_id))
+        return await self.send(lambda client: client.resume_flow(flow_id))
 
-    # -- remote functions and actors
+    # -- events, remote functions and actors
 
-    async def call(self, service: str, request: Any, *, timeout: float, returns: Any) -> Any:
+    async def publish(self, event_type: str, data: Any) -> Event[Any]:
+        """Publish an event. See `Service.publish`."""
+        from fogactors.features.messaging.event import create_event, event_of
+
+        event = create_event(self.name, event_type, data)
+        async with sending(event, EVENTS):
+            await self.send(lambda client: client.publish(event))
+        return event_of(event, data)
+
+    async def call(self, service: str, request: Raw, *, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""
-        # Release the calling task's slot during the wait, because the remote function may need that slot.
-        return await waiting(lambda: self.connection.run(lambda link: link.call(service, request, timeout, returns)))
+        value = await self.use(lambda client: client.call(service, request, timeout))
+        return decode_reply(service, value, returns)
 
     @cached_property
     def actor_client(self) -> ActorClient:
@@ -275,3 +303,10 @@ class ServiceInternals:
         from fogactors.service.actors import ServiceActors
 
         return ServiceActors(self)
+
+
+def internals_of(service: RelayTarget) -> ServiceInternals:
+    """Return a task's service with its full interface, which the `tasks` package cannot name."""
+    if not isinstance(service, ServiceInternals):
+        raise TaskDefinitionError(f"{service.name} is not a Service; define the task with `@service.task`")
+    return service

@@ -4,35 +4,28 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from collections.abc import AsyncGenerator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
-import anyio
-
-from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.core import Events
-from fogactors.edge.client import OffloadTracker, SiteSubmitter, UplinkStatus, is_forwarded, read_uplink
+from fogactors.edge.client import OffloadTracker, SiteSubmitter, is_forwarded
 from fogactors.errors import (
     BusError,
     BusUnavailable,
-    CallTimeout,
-    ConfigError,
     StoreError,
     StoreUnavailable,
     TopologyMismatch,
-    UsageError,
 )
-from fogactors.features import messaging
-from fogactors.features.messaging.session import Connected, Session
+from fogactors.features.messaging.session import Session
 from fogactors.runtime.config.settings import Settings, load, with_urls
 from fogactors.runtime.connect import connect, create_submitter, open_session, routes_of
 from fogactors.runtime.discovery import attach, find, remember, with_instance
+from fogactors.service.client.direct import DirectClient
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.isolation import check_instance, check_isolation, is_isolated
-from fogactors.service.nodes import Node, live_nodes
+from fogactors.service.nodes import Node
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.logs.events import Log
@@ -40,125 +33,10 @@ from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
 
 if TYPE_CHECKING:
-    from fogactors.features.actors.sender import Sender
-    from fogactors.features.actors.turn import ActorSnapshot
-    from fogactors.features.flows.submit import FlowSubmitter
-    from fogactors.features.messaging.event import Event
-    from fogactors.features.schedules.manage import ScheduleClient
     from fogactors.service.service import Service
     from fogactors.testing import Fog
-    from fogactors.wire.messages import ActorMessage, ActorReply
 
-C = TypeVar("C", bound=Connected)
-
-_AT_CENTER: Final = "submit a central task that does this"
 _log: Final = logging.getLogger("fogactors.service")
-
-
-@dataclass
-class Link:
-    """The clients that a connected service uses to communicate with the broker and the store.
-
-    Attributes:
-        store: The store that holds the results and schedules.
-        stack: The exit stack for the clients that are opened on first use.
-        nodes: A function that lists the nodes that run the service's tasks and have the given label, if any.
-        drain: A function that waits for the work running in this process, or `None` if the link has no workers.
-        check: A function that raises an error if the link must not accept new work.
-        central: The name of the service if it is reached through an edge site's uplink, and otherwise `None`.
-        actors: The sender for the service's durable actors, if it has any.
-    """
-
-    submitter: Submitter
-    session: Session
-    store: Store
-    stack: AsyncExitStack
-    nodes: Callable[[str | None], Awaitable[list[Node]]]
-    drain: Callable[[], Awaitable[None]] | None = None
-    check: Callable[[], None] = lambda: None
-    central: str | None = None
-    actors: Sender | None = None
-    _clients: dict[object, Any] = field(default_factory=dict[object, Any])
-    _lock: anyio.Lock = field(default_factory=anyio.Lock)
-
-    @cached_property
-    def flows(self) -> FlowSubmitter:
-        """The client for flows."""
-        from fogactors.features.flows.submit import FlowSubmitter
-
-        if self.central is None:
-            return FlowSubmitter(self.submitter)
-        from fogactors.edge.features import site_flows
-
-        return cast("FlowSubmitter", site_flows(self.central, self.submitter))
-
-    @cached_property
-    def schedules(self) -> ScheduleClient:
-        """The client for schedules."""
-        from fogactors.features.schedules.manage import ScheduleClient
-
-        if self.central is not None:
-            raise UsageError(f"an edge site cannot use the central schedules of {self.central}; {_AT_CENTER}")
-        return ScheduleClient(self.store)
-
-    async def uplink(self) -> UplinkStatus | None:
-        """Return the state of the uplink, if the store belongs to an edge site."""
-        return await read_uplink(self.store)
-
-    async def publish(self, source: str, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
-        """Publish an event. See `EventBus.publish`."""
-        bus = await self._client(messaging.EventBus, source=source)
-        return await bus.publish(event_type, data, event_id=event_id)
-
-    async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
-        """Call a remote function. See `RPCClient.call`."""
-        kind = self._rpc_client
-        client: messaging.RPCClient | None = self._clients.get(kind)
-        if client is not None:
-            return await client.call(function, request, timeout=timeout, returns=returns)
-        with anyio.move_on_after(timeout):  # Opening the client counts toward the timeout.
-            client = await self._client(kind)
-            return await client.call(function, request, timeout=timeout, returns=returns)
-        if client is None:
-            raise BusUnavailable(f"call to {function}: the request could not be sent within {timeout:g} s")
-        raise CallTimeout(f"call to {function}: no reply within {timeout:g} s; the handler may have run")
-
-    @cached_property
-    def _rpc_client(self) -> Callable[[Session], messaging.RPCClient]:
-        if self.central is None:
-            return messaging.RPCClient
-        from fogactors.edge.features import SiteRPCClient
-
-        return partial(SiteRPCClient, store=self.store)
-
-    def send_to_actor(self, message: ActorMessage) -> Awaitable[ActorReply | None]:
-        """Send a message to a durable actor. See `Sender.send`."""
-        return self._sender(message.address).send(message)
-
-    async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
-        """Return a durable actor's record. See `Sender.read`."""
-        from fogactors.features.actors.store import MAYBE_LOST
-        from fogactors.features.actors.turn import ActorSnapshot
-
-        if self.central is None:
-            return await self._sender(address).read(address, known, timeout_s)
-        if known is not None:
-            raise UsageError(f"an edge site cannot wait for the central actor {address}; ask it periodically instead")
-        return ActorSnapshot(MAYBE_LOST, self.store.clock.now(), 0.0)  # A site may not read states, so it must ask.
-
-    def _sender(self, address: str) -> Sender:
-        if self.actors is None:
-            raise ConfigError(f"actor {address} was defined after its service connected; import it earlier")
-        return self.actors
-
-    async def _client(self, kind: Callable[..., C], **options: Any) -> C:
-        # Clients are opened on first use, because the broker user may lack permission for events or remote calls.
-        async with self._lock:
-            if kind not in self._clients:
-                with anyio.move_on_after(CONNECT_TIMEOUT_S):
-                    await self.session.bus.wait_open()
-                self._clients[kind] = await self.stack.enter_async_context(kind(self.session, **options))
-        return self._clients[kind]
 
 
 async def settings_of(service: Service) -> Settings:
@@ -198,7 +76,7 @@ async def discover(service: Service, settings: Settings) -> Settings:
 
 
 @asynccontextmanager
-async def open_link(service: Service) -> AsyncGenerator[Link]:
+async def open_link(service: Service) -> AsyncGenerator[DirectClient]:
     """Connect a service. If no broker is configured, run an embedded broker and the workers in this process."""
     settings = await settings_of(service)
     host = current_host.get()
@@ -208,15 +86,15 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
         raise BusUnavailable(service.internals.missing_broker)
 
     opener = _open_in_process if is_in_process else _open_clients
-    async with opener(service, settings) as link:
-        is_client_of_up = settings.uses_up and not is_hosted and link.central is None
+    async with opener(service, settings) as client:
+        is_client_of_up = settings.uses_up and not is_hosted and not isinstance(client.submitter, SiteSubmitter)
         if is_client_of_up and service.internals.registry.names():
-            await _warn_without_worker(link, routes_of(settings, service.name))
-        yield link
+            await _warn_without_worker(client, routes_of(settings, service.name))
+        yield client
 
 
 @asynccontextmanager
-async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
+async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[DirectClient]:
     """Connect a service to a test system, and run its event handlers, remote functions and actors there."""
     # A client does not need these modules.
     from fogactors.features.actors.sender import Sender
@@ -255,20 +133,30 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
             await worker.aclose()
 
         session.payloads = fog.submitter.components.payloads
-        link = Link(fog.submitter, session, store, stack, _only(Node(NODE)), drain, actors=sender)
-        link.schedules = fog.scheduler.client
+        client = DirectClient(service.name, fog.submitter, session, store, stack, actors=sender)
+        client.scheduler = fog.scheduler.client
+        client.only_node = Node(NODE)
+        client.drain = drain
         with service.internals.connection.pinned():
-            yield link
+            yield client
+
+
+def _open_clients(service: Service, settings: Settings) -> AbstractAsyncContextManager[DirectClient]:
+    has_tasks = bool(service.internals.registry.names())
+    has_actors = bool(service.internals.actor_types)
+    return open_client(settings, service.name, has_tasks=has_tasks, has_actors=has_actors)
 
 
 @asynccontextmanager
-async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[Link]:
-    name = service.name
+async def open_client(
+    settings: Settings, name: str, *, has_tasks: bool, has_actors: bool
+) -> AsyncGenerator[DirectClient]:
+    """Connect to the servers in `settings`, and yield the client for the named service."""
     async with connect(settings, name) as clients, open_session(settings, name) as session, AsyncExitStack() as stack:
         if settings.uses_up:  # Fail early if the URL points to RabbitMQ, which does not provide a store.
             with suppress(StoreUnavailable):
                 await clients.store.check_writable()
-        if service.internals.registry.names():
+        if has_tasks:
             await _ensure_queues(session, clients.store, routes_of(settings, name))
 
         store = clients.store
@@ -278,9 +166,13 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         await stack.enter_async_context(submitter)
         session.payloads = submitter.components.payloads
 
-        nodes = partial(_reject_nodes, name) if is_central else partial(live_nodes, store, name)
-        link = Link(submitter, session, store, stack, nodes, central=name if is_central else None)
-        if service.internals.actor_types:
+        if is_central:
+            from fogactors.service.client.site import SiteClient
+
+            client = SiteClient(name, submitter, session, store, stack)
+        else:
+            client = DirectClient(name, submitter, session, store, stack)
+        if has_actors:
             from fogactors.features.actors.sender import Sender
 
             if is_central:
@@ -289,12 +181,8 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
                 await session.bus.declare(Sender.topology(name))
             location = settings.store.url, is_central
             sender = Sender(name, store, session.bus, location, settings.timings, settings.store.idempotency_ttl_s)
-            link.actors = await stack.enter_async_context(sender.open())
-        yield link
-
-
-async def _reject_nodes(service: str, _: str | None) -> list[Node]:
-    raise UsageError(f"an edge site cannot list the nodes of the central service {service}; {_AT_CENTER}")
+            client.actors = await stack.enter_async_context(sender.open())
+        yield client
 
 
 async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> None:
@@ -310,7 +198,7 @@ async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> 
 
 
 @asynccontextmanager
-async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerator[Link]:
+async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerator[DirectClient]:
     # A client does not need these modules.
     from fogactors.roles.registry import WORK
     from fogactors.runtime.program import Program
@@ -323,7 +211,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
     async with (
         opened(internals.resources),
         Program.start(settings, WORK, registry=internals.registry, service=service.name, events=events) as program,
-        _open_clients(service, program.settings) as link,
+        _open_clients(service, program.settings) as client,
         AsyncExitStack() as worker,
     ):
 
@@ -332,30 +220,21 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
             subscriptions = [(handler.group, handler.pattern) for handler in internals.event_handlers]
             await report_unfinished(program.clients, service.name, subscriptions)
 
-        link.drain = drain
-        link.nodes = _only(Node(settings.node.name, settings.node.labels))
+        client.drain = drain
+        client.only_node = Node(settings.node.name, settings.node.labels)
         if settings.is_unconfigured and not is_isolated():
-            link.check = Fallback(service.name, internals.origin).check
+            client.check = Fallback(service.name, internals.origin).check
         _log.warning("%s runs in memory and is not durable; use `fogactors up` to keep its work", internals.title)
         with internals.connection.pinned():
             await worker.enter_async_context(serve(service, program, store=None))
-            yield link
+            yield client
 
 
-def _only(node: Node) -> Callable[[str | None], Awaitable[list[Node]]]:
-    """Return a `Link.nodes` function for an in-process system. The function returns `node` for every label."""
-
-    async def nodes(_: str | None) -> list[Node]:
-        return [node]
-
-    return nodes
-
-
-async def _warn_without_worker(link: Link, routes: TaskRoutes) -> None:
+async def _warn_without_worker(client: DirectClient, routes: TaskRoutes) -> None:
     with suppress(BusError, StoreError):
         for queue in routes.queues:
-            if (await link.session.bus.inspect(queue)).consumers:
+            if (await client.session.bus.inspect(queue)).consumers:
                 return
-        if any(node.is_site for node in await link.nodes(None)):  # A site does not consume from the tier queues.
+        if any(node.is_site for node in await client.nodes(None)):  # A site does not consume from the tier queues.
             return
         _log.warning("service %s has no worker; its tasks stay queued until `fogactors worker` starts", routes.name)

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from fogactors.errors import PartiallySubmitted, TaskDefinitionError, UsageError
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
+from fogactors.service.client.child import options_of
+from fogactors.service.internals import internals_of
 from fogactors.tasks.task import TaskCall, Work
 
 if TYPE_CHECKING:
     from fogactors.features.flows.define import Flow
-    from fogactors.service.internals import ServiceInternals
 
 R = TypeVar("R")
 
@@ -65,10 +66,13 @@ def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
 
 
 def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
-    internals = cast("ServiceInternals", call.task.service)
+    internals = internals_of(call.task.service)
     blocking = internals.service.blocking
     has_key = call.task.key_for(call.args) is not None
-    task_id = blocking.run_in_loop(lambda _: internals.connection.run(lambda link: link.submitter.reserve(call)))
+    options = options_of(call)
+    task_id = blocking.run_in_loop(
+        lambda _: internals.use(lambda client: client.validate(call.task.name, **options))
+    ).id
 
     def send() -> BlockingHandle[R]:
         try:
@@ -87,13 +91,13 @@ def _prepare_flow(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
     if flow.first is None:
         handle = BlockingFlowHandle(_NoService().run_in_loop, empty_handle(flow))
         return Prepared(handle.id, lambda: handle)
-    internals = cast("ServiceInternals", flow.first.service)
+    internals = internals_of(flow.first.service)
     blocking = internals.service.blocking
     submission = blocking.run_in_loop(lambda _: internals.submission(flow))
     submission.load()  # Read the generators here, because they may depend on the calling thread and its transaction.
 
     def send() -> BlockingHandle[R]:
-        blocking.run_in_loop(lambda _: internals.connection.run(lambda _: submission.run()))
+        blocking.run_in_loop(lambda _: internals.use(lambda _: submission.run()))
         return BlockingFlowHandle(blocking.run_in_loop, submission.handle(internals))
 
     return Prepared(submission.handle(internals).id, send)

@@ -19,7 +19,7 @@ from fogactors.wire.codec import decode, encode
 if TYPE_CHECKING:
     from fogactors.features.schedules.manage import ScheduleStatus
     from fogactors.runtime.config.tables import ScheduleSettings
-    from fogactors.service.link import Link
+    from fogactors.service.client.base import Client
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
 
@@ -39,7 +39,7 @@ class Schedules:
     not connected.
     """
 
-    def __init__(self, service: Service, run: Callable[[Callable[[Link], Awaitable[Any]]], Awaitable[Any]]) -> None:
+    def __init__(self, service: Service, run: Callable[[Callable[[Client], Awaitable[Any]]], Awaitable[Any]]) -> None:
         self._service = service
         self._run = run
         self._declared: dict[str, tuple[TaskDef[..., Any], Mapping[str, Any], Timing]] = {}
@@ -64,7 +64,7 @@ class Schedules:
         schedule_id = self._id(name)
         with _prefix_errors(schedule_id):
             definition = self._define(call, create_timing(cron, options))
-        await self._run(lambda link: link.schedules.add(schedule_id, definition))
+        await self._run(lambda client: client.schedules().add(schedule_id, definition))
 
     async def remove(self, name: str) -> bool:
         """Remove a schedule that was added at run time. A run that is in progress continues.
@@ -78,7 +78,7 @@ class Schedules:
         Raises:
             ScheduleError: The name is invalid, or the schedule is defined in a worker's code or settings.
         """
-        return await self._run(lambda link: link.schedules.remove(self._id(name)))
+        return await self._run(lambda client: client.schedules().remove(self._id(name)))
 
     async def list(self) -> list[ScheduleStatus]:
         """List the service's schedules.
@@ -86,7 +86,7 @@ class Schedules:
         Returns:
             The status of each schedule, including its next and last runs, sorted by name.
         """
-        return await self._run(lambda link: link.schedules.list(self._service.name))
+        return await self._run(lambda client: client.schedules().list(self._service.name))
 
     async def run(self, name: str) -> Handle[Any]:
         """Request an extra run of a schedule, even if the schedule is paused.
@@ -103,7 +103,7 @@ class Schedules:
         Raises:
             ScheduleError: The schedule does not exist.
         """
-        task_id = await self._run(lambda link: link.schedules.run(self._id(name)))
+        task_id = await self._run(lambda client: client.schedules().run(self._id(name)))
         return self._service.handle(task_id)
 
     async def pause(self, name: str) -> ScheduleStatus:
@@ -118,7 +118,7 @@ class Schedules:
         Raises:
             ScheduleError: The schedule does not exist.
         """
-        return await self._run(lambda link: link.schedules.pause(self._id(name)))
+        return await self._run(lambda client: client.schedules().pause(self._id(name)))
 
     async def resume(self, name: str) -> ScheduleStatus:
         """Resume a paused schedule. Runs that were due during the pause are skipped.
@@ -132,7 +132,7 @@ class Schedules:
         Raises:
             ScheduleError: The schedule does not exist.
         """
-        return await self._run(lambda link: link.schedules.resume(self._id(name)))
+        return await self._run(lambda client: client.schedules().resume(self._id(name)))
 
     # -- for `Service.every` and for workers
 

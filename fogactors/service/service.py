@@ -515,14 +515,13 @@ class Service:
             UsageError: The service is not connected.
         """
         from fogactors.features.actors.define import type_of
-        from fogactors.features.actors.store import ActorStore
 
         kind = type_of(cls)
         if kind.service != self.name:
             raise ConfigError(f"actor {kind.name} belongs to service {kind.service}; use that service instead")
         if cursor and not (cursor.isascii() and cursor.isdigit()):
             raise ConfigError(f"invalid cursor {cursor!r:.40}; pass the cursor of the previous page")
-        return await self.internals.connection.run(lambda link: ActorStore(link.store).keys(kind.path, cursor))
+        return await self.internals.use(lambda client: client.actor_keys(kind.path, cursor))
 
     # -- the connection
 
@@ -538,13 +537,13 @@ class Service:
             TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
             ConfigError: The settings are invalid.
         """
-        if not self.internals.connection.is_borrowed:
+        if not (self.internals.is_relayed or self.internals.connection.is_borrowed):
             await self.internals.connection.acquire()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         """Release the connection. When the last `async with` block exits, drain any in-process tasks and disconnect."""
-        if not self.internals.connection.is_borrowed:
+        if not (self.internals.is_relayed or self.internals.connection.is_borrowed):
             await self.internals.connection.release()
 
     if not TYPE_CHECKING:  # Hide these methods so that type checkers still reject a synchronous `with`.
@@ -730,7 +729,7 @@ class Service:
             StoreUnavailable: The store is unavailable or rejects writes, so nodes cannot send heartbeats.
             UsageError: The service is not connected.
         """
-        return await self.internals.connection.run(lambda link: link.nodes(label))
+        return await self.internals.use(lambda client: client.nodes(label))
 
     async def uplink(self) -> UplinkStatus | None:
         """Read the state of the uplink, if the service is connected to an edge site.
@@ -742,7 +741,7 @@ class Service:
             StoreUnavailable: The site is not running.
             UsageError: The service is not connected.
         """
-        return await self.internals.connection.run(lambda link: link.uplink())
+        return await self.internals.use(lambda client: client.uplink())
 
     def handle(self, task_id: str) -> Handle[Any]:
         """Return a handle for an existing task, even one that was submitted by another process.
@@ -826,7 +825,7 @@ class Service:
             QueueFull: The broker rejected the event because a queue is full.
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
-        return await self.internals.send(lambda link: link.publish(self.name, event_type, data))
+        return await self.internals.publish(event_type, data)
 
 
 def _caller_directory() -> Path:

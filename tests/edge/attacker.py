@@ -12,7 +12,7 @@ import pytest
 from aiormq import AMQPError
 from msgspec import msgpack
 
-from fogactors.edge.protocol import VERSION, SiteRequest, error_of
+from fogactors.edge.protocol import VERSION, AnyRequest, error_of
 from fogactors.runtime.config.token import decode_token
 from fogactors.wire.sites import ingress, reply_queue, site_login
 from fogactors.wire.topology import CANARY, fog_topology
@@ -72,7 +72,7 @@ async def requests_of(url: str, site: str, instance: str = "0000beef") -> AsyncI
     async def receive(reply) -> None:
         replies[reply.correlation_id] = reply
 
-    async def send(request: SiteRequest, returns: Any = Any, *, has_user: bool = True) -> Any:
+    async def send(request: AnyRequest, returns: Any = Any, *, has_user: bool = True) -> Any:
         key, user_id = f"{instance}:{next(numbers):x}", site_login(site) if has_user else None
         await exchange.publish(
             aio_pika.Message(msgpack.encode(request), type=VERSION, correlation_id=key, user_id=user_id), ""

@@ -18,7 +18,6 @@ from fogactors.edge.gateway import session, submissions
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
     Beat,
-    Blob,
     Forward,
     Forwarded,
     Item,
@@ -31,13 +30,14 @@ from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import AccessRefused, MessageTooLarge, PayloadLost, StoreRejected
 from fogactors.features.flows.define import Plan
 from fogactors.features.flows.model import FlowNode
-from fogactors.features.flows.returned import outline_nodes
+from fogactors.features.flows.returned import draft_nodes
 from fogactors.ops import enrollment
 from fogactors.runtime.connect import create_submitter
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.sites import SITES
 from fogactors.tasks.payloads.cache import content_id
 from fogactors.tasks.payloads.references import Reference, find_references
+from fogactors.wire import operations
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import (
     ActorBatch,
@@ -48,6 +48,7 @@ from fogactors.wire.messages import (
     TaskMessage,
     TaskResult,
 )
+from fogactors.wire.operations import Blob
 from fogactors.wire.topology import RPC, Binding, Queue, Topology
 from tests.edge.attacker import Send, check_confinement, requests_of, url_of
 from tests.edge.network import Network
@@ -87,6 +88,10 @@ async def upload(send: Send, data: bytes) -> bytes:
 async def submit_centrally(net: Network, *args):
     clients = net.center.clients
     return await create_submitter(clients.settings, await clients.open_bus(), clients.store, "hub").submit(*args)
+
+
+def encoded_nodes(plan: Plan) -> list[bytes]:
+    return [encode(node) for node in draft_nodes(plan)]
 
 
 async def test_broker_confines_a_site_to_its_own_queues(tmp_path):
@@ -137,7 +142,7 @@ async def test_site_cannot_use_ungranted_service(tmp_path, queue):
 async def test_site_cannot_command_another_site_through_a_granted_service(tmp_path):
     async with stolen(tmp_path) as (net, send):
         await submit_centrally(net, net.echo.options(on="south"), "center")
-        nodes = outline_nodes(Plan(chain(net.echo.options(on="south").call("flow"))))
+        nodes = encoded_nodes(Plan(chain(net.echo.options(on="south").call("flow"))))
         flow = task("a.flow", args=Raw(json.encode({"nodes": list(map(Raw, nodes))})))
         for request in (batch("work.hub.light@south", task()), batch("work.hub", flow)):
             assert (await send(request, Forwarded)).errors[0][1] == Mentions("may not send a task to site south")
@@ -154,7 +159,7 @@ async def test_site_cannot_publish_other_events_or_call_other_services(tmp_path)
         call = RpcRequest(id="1", service="billing.pay", created=NOW, timeout_s=1, reply_to="")
         for kind, body in (("rpc", call), ("ask", message)):
             with pytest.raises(AccessRefused):
-                await send(protocol.CallRequest(kind, encode(body), 1))
+                await send(operations.CallRequest(kind, encode(body), 1))
 
 
 async def test_forged_fields_are_replaced(tmp_path):
@@ -174,8 +179,8 @@ async def test_site_cannot_read_or_cancel_foreign_tasks(tmp_path):
         await store.record(secret)
         await store.record(replace(secret, task_id="own@north", value=Raw(b"1")))
         assert list((await send(Poll(0, ["x@south", "x", "own"], [], [], [], []), Mail)).results) == ["own"]
-        assert json.decode(await send(protocol.Where("x@south")))["state"] == "queued or unknown"
-        await send(protocol.CancelRequest(waiting.id))
+        assert json.decode(await send(operations.Where("x@south")))["state"] == "queued or unknown"
+        await send(operations.CancelRequest(waiting.id))
         assert await store.result(waiting.id) is None
 
 
@@ -226,7 +231,7 @@ async def test_inconsistent_flow_is_rejected(tmp_path, nodes):
 async def test_nested_flow_is_accepted(tmp_path):
     async with stolen(tmp_path) as (net, send):
         echo, inner = net.echo, gather([chain(net.echo.call(1)).on_error(net.echo), gather([])], errors="return")
-        nodes = outline_nodes(Plan(chain(echo.call(1), gather([inner, echo], into=echo).on_error(echo)).on_error(echo)))
+        nodes = encoded_nodes(Plan(chain(echo.call(1), gather([inner, echo], into=echo).on_error(echo)).on_error(echo)))
         flow = task("a.flow", args=Raw(json.encode({"nodes": list(map(Raw, nodes))})))
         assert (await send(batch("work.hub", flow), Forwarded)).errors == {}
 
@@ -285,7 +290,7 @@ async def test_call_cannot_exceed_the_maximum_timeout(tmp_path, monkeypatch):
     async with stolen(tmp_path) as (net, send):
         net.broker.declare(Topology(queues=(Queue("calls"),), bindings=(Binding(RPC, "hub.slow", "calls"),)))
         call = RpcRequest(id="1", service="hub.slow", created=NOW, timeout_s=1e6, reply_to="")
-        async with background(partial(send, protocol.CallRequest("rpc", encode(call), 1e6))):
+        async with background(partial(send, operations.CallRequest("rpc", encode(call), 1e6))):
             await eventually(lambda: net.broker.queues["calls"].info().ready)
             [message] = [each for name, _, each in net.broker.undelivered() if name == "calls"]
         assert (decode(message.body, RpcRequest).timeout_s, message.expiration) == (77, 77)

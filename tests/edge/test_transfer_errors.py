@@ -6,12 +6,13 @@ from unittest.mock import Mock, patch
 import pytest
 
 from fogactors import File, TaskFailed
-from fogactors.edge.protocol import Blob, UploadRequest
+from fogactors.edge.protocol import UploadRequest
 from fogactors.errors import StoreRejected
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.tasks.payloads.cache import CACHE_DIR, local_cache
 from fogactors.tasks.payloads.config import PayloadConfig
 from fogactors.tasks.payloads.served import ServedFolder
+from fogactors.wire.operations import Blob
 from tests.edge.network import Network
 from tests.support.polling import eventually
 from tests.tasks.payloads.support import MIB, clear_cache, data, limit_disk, used_bytes

@@ -263,8 +263,8 @@ async def test_submit_each_runs_once_on_each_matching_node():
             fog.store.execute("SADD", "fog:beats", f"fog:beat:{node}")
         await start(fog, "edge", "gpu")
 
-        async def use_heartbeats(link) -> None:
-            link.nodes = lambda label: live_nodes(local_store(fog.store), "lab", label)
+        async def use_heartbeats(client) -> None:
+            client.only_node = None
 
         await lab.internals.connection.run(use_heartbeats)
         assert await lab.nodes() == [Node("edge", ("gpu",)), Node("small")]

@@ -211,7 +211,8 @@ def fix_set_order() -> None:
         "service.rpc",
         "service.schedules",
         "embedded.store.remote",
-        "edge.features",
+        "service.client.site",
+        "service.client.turn",
         "edge.gateway.actor",
     ):
         import_module(f"fogactors.{name}")

@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import re
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import anyio
@@ -22,7 +23,7 @@ from fogactors.tasks.requests import Activity
 from fogactors.wire.messages import Command
 
 if TYPE_CHECKING:
-    from fogactors.service.link import Link
+    from fogactors.service.client.direct import DirectClient
 
 STATUS_S: Final = 0.3
 """The time in seconds after which a task that has no status is assumed not to be running."""
@@ -43,7 +44,8 @@ def run(service: Service, app: Any, method: str, arguments: Any, destination: li
         return []
 
     service = connection_of(service, can_relay=False)
-    by_node = call(service, lambda link: _inspect(link, service.name, method))
+    inspect = partial(_inspect, service=service.name, method=method)
+    by_node = call(service, lambda _: service.internals.connection.run(inspect))
     names = {f"celery@{node}": value for node, value in by_node.items()}
     return [{name: value} for name, value in names.items() if not destination or name in destination]
 
@@ -86,10 +88,10 @@ async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]
     return running
 
 
-async def _inspect(link: Link, service: str, method: str) -> dict[str, Any]:
+async def _inspect(client: DirectClient, service: str, method: str) -> dict[str, Any]:
     """Return the reply of each node that runs the service."""
-    nodes = [node.name for node in await link.nodes(None)]
-    commands = CommandClient(link.session.bus)
+    nodes = [node.name for node in await client.nodes(None)]
+    commands = CommandClient(client.session.bus)
     if method == "ping":
         return {node: {"ok": "pong"} for node in nodes}
 

@@ -28,7 +28,7 @@ from fogactors.util.clock import utc_now
 from fogactors.wire.ids import REVOCATION, is_custom
 
 if TYPE_CHECKING:
-    from fogactors.service.link import Link
+    from fogactors.service.client.base import Client
 
 T = TypeVar("T")
 
@@ -126,12 +126,12 @@ def connection_of(service: Service, *, can_relay: bool = True) -> Service:
     return service
 
 
-def call(service: Service, function: Callable[[Link], Awaitable[T]]) -> T:
+def call(service: Service, function: Callable[[Client], Awaitable[T]]) -> T:
     """Run a function on the service's connection. Like Celery's API, this blocks even in an event loop."""
     blocking = service.blocking
 
     def run() -> T:
-        return blocking.run_in_loop(lambda _: service.internals.connection.run(function))
+        return blocking.run_in_loop(lambda _: service.internals.use(function))
 
     if not in_event_loop():
         return run()

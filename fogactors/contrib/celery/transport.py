@@ -76,7 +76,7 @@ def submit(service: Service, app: Any, message: CeleryMessage, submission: str) 
         fields |= {"attempt": attempt, "max_attempts": attempt}
 
     args = message.encode()
-    call(service, lambda link: link.submitter.submit_raw(headers["task"], args, **fields))
+    call(service, lambda client: client.submit_raw(headers["task"], args, **fields))
     if run is not None:
         run.next = message
 

@@ -22,7 +22,6 @@ from fogactors.edge.protocol import (
     POLL_S,
     Mail,
     OutcomeRequest,
-    Parcel,
     Poll,
     SiteCommand,
     Ticket,
@@ -58,6 +57,7 @@ from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, node_of, scoped
 from fogactors.wire.messages import TaskMessage, TaskResult
+from fogactors.wire.operations import Parcel
 from fogactors.wire.topology import DLX, Topology
 
 PREFETCH: Final = 16

@@ -23,7 +23,7 @@ from fogactors.bus.commands import CommandClient
 from fogactors.bus.replies import ReplyQueue
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
-from fogactors.edge.protocol import Blob, Download, Parcel, Ticket, UploadRequest
+from fogactors.edge.protocol import Download, Ticket, UploadRequest
 from fogactors.errors import AccessRefused, BusError, FogError, MessageTooLarge, PayloadLost, WireError
 from fogactors.features.actors.sender import Sender
 from fogactors.features.client import CLIENT_HOOKS
@@ -40,6 +40,7 @@ from fogactors.util.clock import loop_time
 from fogactors.wire.binary import format_size
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ControlReply, TaskMessage
+from fogactors.wire.operations import Blob, Parcel
 
 T = TypeVar("T")
 

@@ -21,17 +21,7 @@ from fogactors.edge import protocol
 from fogactors.edge.gateway.deliveries import Deliveries
 from fogactors.edge.gateway.peer import PendingCall, SitePeer
 from fogactors.edge.gateway.submissions import SiteSubmissions
-from fogactors.edge.protocol import (
-    MAX_REMOTE_SPAN,
-    MIN_TIMEOUT_S,
-    VERSION,
-    AnyRequest,
-    Beat,
-    CallRequest,
-    Parcel,
-    Welcome,
-    timeout_of,
-)
+from fogactors.edge.protocol import MAX_REMOTE_SPAN, MIN_TIMEOUT_S, VERSION, AnyRequest, Beat, Welcome, timeout_of
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -44,17 +34,17 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.features.flows.relayed import perform
+from fogactors.features.flows.relayed import query_flow
 from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.store.statuses import StatusUpdate
 from fogactors.tasks.payloads.index import Holder
-from fogactors.tasks.process.frames import QueryFlow
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import ActorMessage, Heartbeat, RpcRequest, SiteReport, UplinkReport
+from fogactors.wire.operations import CallRequest, CancelRequest, FlowRequest, Parcel, Where
 from fogactors.wire.sites import ingress, reply_queue, site_login
 from fogactors.wire.topology import REPLIES, RPC
 
@@ -180,27 +170,24 @@ class SiteSession:
                 return await self.deliveries.record(request)
             case protocol.HealthRequest():
                 return await self._store.nodes.write_report(name, decode(request.report, SiteReport))
-            case protocol.CancelRequest():
+            case CancelRequest():
                 task_id = scoped(request.task_id, name)
                 cancellation = await center.tracker.cancel(task_id, name=request.name, wait_s=request.wait_s)
                 return await self._pack_status(cancellation)
-            case protocol.Where():
+            case Where():
                 status = await center.tracker.where(scoped(request.task_id, name))
                 return await self._pack_status(status)
-            case protocol.FlowRequest():
+            case FlowRequest():
                 return await self._query_flow(request)
             case CallRequest():
                 return await self._relay_call(request)
             case _:
                 raise WireError(f"unexpected request {type(request).__name__}")
 
-    async def _query_flow(self, request: protocol.FlowRequest) -> Parcel:
+    async def _query_flow(self, request: FlowRequest) -> Parcel:
         self.peer.require(request.service, is_exact=True)
-        args: tuple[int, ...] = ()
-        if request.method == "steps":  # Only this method has an argument, which defaults to 1.
-            args = request.args[:1] or (1,)
-        query = QueryFlow(request.service, request.method, scoped(request.flow_id, self.peer.name), args)
-        reply = await perform(query, FlowSubmitter(self._center.submitter(request.service)))
+        query = replace(request, flow_id=scoped(request.flow_id, self.peer.name))
+        reply = await query_flow(query, FlowSubmitter(self._center.submitter(request.service)))
         return await self._pack_status(reply)
 
     async def _pack_status(self, value: object) -> Parcel:
@@ -317,7 +304,7 @@ class SiteSession:
         self.peer.require(service, is_exact=True)
         message = self._submissions.restrict_message(service, message)
         sender = await self._center.sender(service)
-        reply = await sender.send(replace(message, timeout_s=max(timeout_s, MIN_TIMEOUT_S)))
+        reply = await sender.ask(replace(message, timeout_s=max(timeout_s, MIN_TIMEOUT_S)))
         return to_json(reply)
 
     async def _call(self, body: bytes, timeout_s: float) -> bytes:

@@ -21,7 +21,6 @@ from fogactors.edge.gateway.peer import CONCURRENCY, SitePeer
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
     MAX_PART_BYTES,
-    Blob,
     Forward,
     Forwarded,
     Item,
@@ -55,6 +54,7 @@ from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, is_custom, scoped
 from fogactors.wire.messages import ActorBatch, ActorMessage, EventMessage, TaskMessage
+from fogactors.wire.operations import Blob
 from fogactors.wire.topology import EVENTS, TASK_QUEUES, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
@@ -305,7 +305,7 @@ class SiteSubmissions:
             return
         submitter = self._center.submitter(service)
         with relayed((task.headers, task.traceparent)):
-            submission = await FlowSubmitter(submitter).submission(flow, task.id)
+            submission = FlowSubmitter(submitter).submission(flow, task.id)
         submission.load()
         for batch in submission.batches():  # `Submission.run` would fail the flow after an error.
             await submission.add(batch)

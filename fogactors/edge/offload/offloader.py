@@ -32,7 +32,7 @@ from fogactors.core.scopes import move_on_when
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.inbox import SiteInbox
 from fogactors.edge.offload.policy import MAX_QUEUED, Conditions, Decision, decide
-from fogactors.edge.protocol import OfferRequest, Parcel, Quote, is_permanent, rank_of
+from fogactors.edge.protocol import OfferRequest, Quote, is_permanent, rank_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.broker.channel import StoredMessage
@@ -54,6 +54,7 @@ from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, scoped
 from fogactors.wire.messages import TaskMessage, TaskResult
+from fogactors.wire.operations import Parcel
 from fogactors.wire.topology import WORK_PREFIX
 
 SCAN_S: Final = 0.02

@@ -34,6 +34,7 @@ from fogactors.wire.roundtrip import check_unchanged, has_untyped_parts
 
 if TYPE_CHECKING:
     from fogactors.tasks.retry import RetryPolicy
+    from fogactors.tasks.task import Work
 
 A = TypeVar("A", bound="Durable")
 P = ParamSpec("P")
@@ -222,8 +223,7 @@ class Method:
                 text += f"; keyword arguments go to the method, so set this option with ref.options({min(options)}=...)"
             raise TaskArgumentError(text) from None
 
-    def decode_reply(self, reply: ActorReply | None) -> Any:
-        assert reply is not None  # noqa: S101
+    def decode_reply(self, reply: ActorReply) -> Any:
         if error := reply.error:
             raise RemoteError(error.type, error.message, traceback=error.traceback)
         return self.decode_result(reply.value)
@@ -239,9 +239,10 @@ class Method:
 class ActorClient(Protocol):
     """The operations that actors need from their service. See `fogactors.service.actors`."""
 
-    async def send(self, message: ActorMessage) -> ActorReply | None: ...
+    async def tell(self, message: ActorMessage) -> None: ...
+    async def ask(self, message: ActorMessage) -> ActorReply: ...
     async def read(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot: ...
-    async def submit(self, work: object, succeeded: Method, failed: Method, holder: str) -> tuple[str, str]: ...
+    async def submit(self, work: Work[Any], succeeded: Method, failed: Method, holder: str) -> tuple[str, str]: ...
 
 
 @dataclass(eq=False, kw_only=True)
@@ -487,7 +488,7 @@ class ActorRef(Generic[A]):
         if self._delay_s:
             check_size(f"the delayed message {message.method}", len(message.args), MAX_STATE_BYTES // 2)
             message.delay_ms = math.ceil(self._delay_s * 1000)
-        await self._type.client().send(message)
+        await self._type.client().tell(message)
 
     @step_decoder(lambda self, stored, call: self._type.method(call.args[0]).decode_result(stored))
     async def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -521,7 +522,7 @@ class ActorRef(Generic[A]):
             snapshot = await client.read(message.address, None, self._timeout)
             return await self._query(target, message, snapshot)
         _check_may_wait(target)
-        reply = await client.send(message)
+        reply = await client.ask(message)
         return target.decode_reply(reply)
 
     async def wait_until(
@@ -584,7 +585,7 @@ class ActorRef(Generic[A]):
 
         # This process cannot decode the state, so a worker must run the query.
         _check_may_wait(method)
-        reply = await self._type.client().send(message)
+        reply = await self._type.client().ask(message)
         return method.decode_reply(reply)
 
     def _message(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> ActorMessage:

@@ -201,11 +201,15 @@ class Sender:
             if self._after and not self._store.transport.is_local:  # A local store may close with the sender.
                 _positions[key] = _Position(self._id, self._number, self._after, unix_time())
 
-    async def send(self, message: ActorMessage) -> ActorReply | None:
-        """Send a message, and return its reply if it has a timeout. See `ActorRef.ask` for the errors."""
-        if not message.timeout_s:
-            return await self._post(message).outcome
+    async def tell(self, message: ActorMessage) -> None:
+        """Send a message, and wait until it is stored. See `ActorRef.tell` for the errors."""
+        await self._post(message).outcome
 
+    async def ask(self, message: ActorMessage) -> ActorReply:
+        """Send a message that has a timeout, and return its reply. See `ActorRef.ask` for the errors."""
+        return await self._ask(message)
+
+    async def _ask(self, message: ActorMessage) -> ActorReply:
         message.reply_to = self._id
         key = reply_id(message)
         call = self._post(message)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, cast, overload, runtime_checkable
 
 from fogactors.errors import FlowDefinitionError
 from fogactors.features.flows.handle import FlowClient, FlowHandle, empty_flow_id
@@ -82,8 +82,8 @@ class Flow(Work[R]):
         return _Guarded(self, checked)
 
     def _restore_stored(self, stored: bytes) -> FlowHandle[R]:
-        service = self.first.service if self.first else None
-        return self.restore_handle(from_json(stored, str), cast("FlowClient | None", service))
+        service = _service_of(self.first) if self.first else None
+        return self.restore_handle(from_json(stored, str), service)
 
     @step_decoder(lambda self, stored, _: self._restore_stored(stored))
     async def submit(self) -> FlowHandle[R]:
@@ -106,7 +106,7 @@ class Flow(Work[R]):
         """
         if self.first is None:
             return empty_handle(self)
-        return cast("FlowHandle[R]", await self.first.service.submit(self))
+        return await _service_of(self.first).submit_flow(self)
 
     def restore_handle(self, flow_id: str, service: FlowClient | None) -> FlowHandle[R]:
         """Rebuild the handle of an earlier submission of this flow. `Context.step` uses this method internally.
@@ -191,6 +191,20 @@ class Outlined(Flow[Any]):
         self.first = None
         self.name = name
         self.nodes = nodes
+
+
+@runtime_checkable
+class _FlowService(FlowClient, Protocol):
+    """The interface that flows require from a service, in addition to the one that its tasks require."""
+
+    async def submit_flow(self, flow: Flow[R], /) -> FlowHandle[R]: ...
+
+
+def _service_of(task: TaskDef[..., Any]) -> _FlowService:
+    service = task.service
+    if not isinstance(service, _FlowService):
+        raise FlowDefinitionError(f"task {task.name} cannot be part of a flow; define it with `@service.task`")
+    return service
 
 
 def _first_task(steps: Iterable[object]) -> TaskDef[..., Any] | None:

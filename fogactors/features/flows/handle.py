@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar, cast
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar
 
 from msgspec import Raw
 
 from fogactors.errors import TaskResultError
-from fogactors.features.flows.model import START, ResultPage, StepStatus
+from fogactors.features.flows.model import START, FlowState, ResultPage, StepStatus
 from fogactors.features.flows.results import read_value
-from fogactors.features.flows.store import FlowStore
 from fogactors.tasks.client.handle import Handle, TaskClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.util.clock import utc_now
@@ -20,14 +20,20 @@ from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskResult
 
 R = TypeVar("R")
-T = TypeVar("T")
 
 
-class FlowClient(TaskClient, Protocol):
+class FlowQueries(Protocol):
+    """The operations that a `FlowRequest` can specify."""
+
+    async def flow_state(self, flow_id: str) -> FlowState | None: ...
+    async def flow_steps(self, flow_id: str, start: int) -> list[StepStatus]: ...
+    async def resume_flow(self, flow_id: str) -> bool: ...
+
+
+class FlowClient(TaskClient, FlowQueries, Protocol):
     """The interface that a flow handle requires from its service."""
 
-    async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T: ...
-    async def resume_flow(self, flow_id: str) -> bool: ...
+    async def flow_results(self, flow_id: str, node: int, start: int) -> ResultPage | None: ...
 
 
 _EMPTY_ID: Final = re.compile(r"empty(\[.*\])\.flow")
@@ -59,6 +65,18 @@ class _EmptyFlow:
     async def fetch(self, value: Raw) -> None:
         pass
 
+    async def flow_state(self, flow_id: str) -> None:
+        return None
+
+    async def flow_results(self, flow_id: str, node: int, start: int) -> None:
+        return None
+
+    async def flow_steps(self, flow_id: str, start: int) -> list[StepStatus]:
+        return []
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        return False
+
 
 class FlowHandle(Handle[R]):
     """A reference to a submitted flow.
@@ -68,14 +86,14 @@ class FlowHandle(Handle[R]):
     """
 
     _service: FlowClient
-    _is_empty: bool
 
     def __new__(cls, id: str, service: FlowClient | None, *, name: str = "", returns: Any = Any) -> FlowHandle[R]:  # noqa: A002
         empty = _EMPTY_ID.fullmatch(id)
-        client = _EmptyFlow(Raw(empty[1])) if empty else cast("FlowClient", service)
+        client = _EmptyFlow(Raw(empty[1])) if empty else service
+        if client is None:
+            raise ValueError(f"flow {id} has steps, so its handle needs a service")
         self = super().__new__(cls, id, None, client, name=name)
-        self._service = cast("FlowClient", client)
-        self._is_empty = empty is not None
+        self._service = client
         self._returns = returns
         return self
 
@@ -101,10 +119,8 @@ class FlowHandle(Handle[R]):
         Raises:
             StoreUnavailable: The store is unreachable.
         """
-        if self._is_empty:
-            return
         start = 1
-        while page := await self._read_steps(start):
+        while page := await self._service.flow_steps(self.id, start):
             for step in page:
                 yield step
             start = int(page[-1].task_id.rpartition(".")[2]) + 1
@@ -129,22 +145,14 @@ class FlowHandle(Handle[R]):
             StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
             StoreUnavailable: The store is unreachable.
         """
-        if self._is_empty:
-            return False
         return await self._service.resume_flow(self.id)
-
-    async def _read_steps(self, start: int) -> list[StepStatus]:
-        return await self._service.read_flows(lambda flows: flows.steps(self.id, start))
 
     async def _value_of(self, result: TaskResult) -> Raw:
         if result.state == "succeeded" and result.value is None:
-            state = await self._service.read_flows(lambda flows: flows.state(self.id))
+            state = await self._service.flow_state(self.id)
             if state is not None and state.end is not None and state.end < START:
-                value = await read_value(self._read_page, state.end)
+                value = await read_value(partial(self._service.flow_results, self.id), state.end)
                 return Raw(value)
             if state is None and result.code == "gathered":
                 raise TaskResultError(f"flow {self.id} succeeded, but the results of its members have expired")
         return await super()._value_of(result)
-
-    async def _read_page(self, node: int, start: int) -> ResultPage | None:
-        return await self._service.read_flows(lambda flows: flows.results(self.id, node, start))

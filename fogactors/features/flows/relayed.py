@@ -1,71 +1,52 @@
-"""Submit and read flows through another process: the worker of a task's child process, or an edge site's gateway."""
+"""Submit and read flows through another component, such as a child process's worker or an edge site's gateway."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Generic, TypeVar
 
+from msgspec import Struct
+
 from fogactors.features.flows.advance import as_task
 from fogactors.features.flows.define import Flow, Outlined, Plan
-from fogactors.features.flows.handle import FlowClient, FlowHandle
-from fogactors.features.flows.model import FlowHead, FlowNode, FlowState, ResultPage, StepStatus
-from fogactors.features.flows.returned import outline_nodes
-from fogactors.features.flows.submit import FlowSubmitter
-from fogactors.tasks.interception import relayed, sending, submit_in_worker
-from fogactors.tasks.process.frames import FlowOperation, QueryFlow, ReserveFlow, Stamp, SubmitFlow
+from fogactors.features.flows.handle import FlowClient, FlowHandle, FlowQueries
+from fogactors.features.flows.model import FlowHead, FlowNode
+from fogactors.features.flows.returned import draft_nodes
+from fogactors.features.flows.submit import FlowSubmission
+from fogactors.tasks.interception import relayed, sending
 from fogactors.util.clock import utc_now
 from fogactors.util.tracing import correlation_id
-from fogactors.wire.codec import decode
+from fogactors.wire.messages import Headers
+from fogactors.wire.operations import FlowRequest
 
 R = TypeVar("R")
-Request = Callable[[FlowOperation, Any], Awaitable[Any]]
-"""A function that sends an operation to the worker, and decodes the reply as the given type."""
 
 
-class RelayedFlows:
-    """The stand-in for `FlowSubmitter`, its advancer and its store."""
+class FlowOutline(Struct, frozen=True):
+    """A flow that can be submitted without the definitions of its tasks. Its submit hooks have already run."""
 
-    def __init__(self, service: str, request: Request) -> None:
-        self.service = service
-        self.request = request
-        self.advancer = self
-        self.flows = self
+    id: str
+    name: str
+    nodes: list[FlowNode]
+    headers: Headers | None = None
+    traceparent: str | None = None
 
-    async def new_id(self) -> str:
-        return await self.request(ReserveFlow(self.service), str)
-
-    async def submission(self, flow: Flow[R], flow_id: str = "") -> RelayedSubmission[R]:
-        if not flow_id:
-            flow_id = await self.new_id()
-        return RelayedSubmission(self, flow, flow_id)
-
-    async def state(self, flow_id: str) -> FlowState | None:
-        return await self.request(QueryFlow(self.service, "state", flow_id), FlowState | None)
-
-    async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
-        return await self.request(QueryFlow(self.service, "results", flow_id, (node, start)), ResultPage | None)
-
-    async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
-        return await self.request(QueryFlow(self.service, "steps", flow_id, (start,)), list[StepStatus])
-
-    async def resume(self, flow_id: str) -> bool:
-        return await self.request(QueryFlow(self.service, "resume", flow_id), bool)
+    def prepare(self, create: Callable[[Flow[Any], str], FlowSubmission[Any]]) -> FlowSubmission[Any]:
+        """Return the submission that `create` prepares from the flow and its ID. It does not repeat the hooks."""
+        with relayed((self.headers, self.traceparent)):
+            return create(Outlined(self.name, self.nodes), self.id)
 
 
 class RelayedSubmission(Generic[R]):
-    """The stand-in for `Submission`. It sends the whole flow as one batch."""
+    """A `FlowSubmission` that passes the whole flow to the function `send`."""
 
-    def __init__(self, flows: RelayedFlows, flow: Flow[R], id_: str) -> None:
-        self._flows = flows
+    def __init__(self, flow: Flow[R], id_: str, send: Callable[[FlowOutline], Awaitable[None]]) -> None:
         self._plan = Plan(flow)
+        self._name = flow.name
+        self._send = send
         head = FlowHead(id=id_, name=flow.name, created=utc_now(), correlation_id=correlation_id() or id_)
         self._whole = as_task(head)
-        self._name = flow.name
         self.hooks = sending(self._whole, flow.name, is_flow=True)
-
-    @property
-    def stamp(self) -> Stamp:
-        return self._whole.headers, self._whole.traceparent
 
     def load(self) -> None:
         """Do nothing, because the receiver checks the steps."""
@@ -74,30 +55,27 @@ class RelayedSubmission(Generic[R]):
         async with self.hooks:
             await self.add(next(self.batches()))
 
-    def batches(self) -> Iterator[list[bytes]]:
-        yield outline_nodes(self._plan)
+    def batches(self) -> Iterator[list[FlowNode]]:
+        yield list(draft_nodes(self._plan))
 
-    async def add(self, nodes: list[bytes]) -> None:
-        await self._flows.request(SubmitFlow(self._flows.service, self._whole.id, self._name, nodes, self.stamp), None)
+    async def add(self, batch: list[FlowNode]) -> None:
+        whole = self._whole
+        await self._send(FlowOutline(whole.id, self._name, batch, whole.headers, whole.traceparent))
 
     async def abort(self, error: BaseException) -> None:
-        """Do nothing, because the worker aborts a flow that it fails to submit."""
+        """Do nothing, because the receiver aborts a flow that it fails to submit."""
 
     def handle(self, service: FlowClient) -> FlowHandle[R]:
         return FlowHandle(self._whole.id, service, name=self._name, returns=self._plan.returns)
 
 
-async def perform(operation: FlowOperation, flows: FlowSubmitter) -> object:
-    """Perform an operation in the worker, and return a result that can be encoded as JSON."""
-    match operation:
-        case ReserveFlow():
-            return await flows.new_id()
-        case SubmitFlow():
-            flow = Outlined(operation.name, [decode(node, FlowNode) for node in operation.nodes])
-            with relayed(operation.stamp):
-                submission = await flows.submission(flow, operation.flow_id)
-            return await submit_in_worker(submission.run)
-        case QueryFlow(method="resume"):
-            return await flows.advancer.resume(operation.flow_id)
-        case QueryFlow():
-            return await getattr(flows.advancer.flows, operation.method)(operation.flow_id, *operation.args)
+async def query_flow(request: FlowRequest, flows: FlowQueries) -> object:
+    """Perform a request from a child process or an edge site, and return a result that can be encoded as JSON."""
+    match request.method:
+        case "state":
+            return await flows.flow_state(request.flow_id)
+        case "steps":
+            start = request.args[0] if request.args else 1
+            return await flows.flow_steps(request.flow_id, start)
+        case "resume":
+            return await flows.resume_flow(request.flow_id)

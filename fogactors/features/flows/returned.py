@@ -56,7 +56,7 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
             "a flow can contain only the tasks of one service"
         )
     plan = Plan(flow)
-    nodes = outline_nodes(plan)
+    nodes = [encode(node) for node in draft_nodes(plan)]
     for returned, source in plan.types.items():
         if not fits(returned, definition.returns):
             raise FlowDefinitionError(
@@ -68,17 +68,15 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
     return Outline(nodes)
 
 
-def outline_nodes(plan: Plan) -> list[bytes]:
-    """Encode the nodes of a plan, each with the message that `draft` returns for it."""
+def draft_nodes(plan: Plan) -> Iterator[FlowNode]:
+    """Yield the nodes of a plan, each with the message that `draft` returns for it."""
     now = utc_now()
-    encoded: list[bytes] = []
     for planned in plan:
-        node = planned.node
         task = draft(planned, now)
-        if task is not None:
-            node = replace(node, task=Raw(encode(task)))
-        encoded.append(encode(node))
-    return encoded
+        if task is None:
+            yield planned.node
+        else:
+            yield replace(planned.node, task=Raw(encode(task)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 import anyio
 from msgspec import Raw
@@ -16,7 +16,7 @@ from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavai
 from fogactors.features.flows.advance import Advancer, as_task, failure_of
 from fogactors.features.flows.define import Flow, Plan, Planned
 from fogactors.features.flows.handle import FlowClient, FlowHandle
-from fogactors.features.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
+from fogactors.features.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode, FlowState, StepStatus
 from fogactors.features.flows.store import FlowStore
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.interception import Sending, sending
@@ -30,7 +30,7 @@ from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import flow_key
-from fogactors.wire.messages import Headers, TaskMessage
+from fogactors.wire.messages import TaskMessage
 
 if TYPE_CHECKING:
     from fogactors.tasks.client.submitter import Submitter, SubmitterComponents
@@ -67,19 +67,39 @@ class FlowSubmitter:
         mark = await self._components.store.loss.mark()
         return marked_flow_id(unique_id, mark)
 
-    async def submission(self, flow: Flow[R], flow_id: str = "") -> Submission[R]:
-        """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
-        if not flow_id:
-            flow_id = await self.new_id()
+    def submission(self, flow: Flow[R], flow_id: str) -> Submission[R]:
+        """Prepare a flow for submission, without storing it or publishing anything."""
         return Submission(flow, flow_id, self._components, self.advancer)
+
+    async def flow_state(self, flow_id: str) -> FlowState | None:
+        return await self.advancer.flows.state(flow_id)
+
+    async def flow_steps(self, flow_id: str, start: int) -> list[StepStatus]:
+        return await self.advancer.flows.steps(flow_id, start)
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        return await self.advancer.resume(flow_id)
+
+
+class FlowSubmission(Protocol[R]):
+    """A flow submission that is in progress. `Submission` documents the methods.
+
+    Either call `run`, or enter `hooks`, call `add` for each batch that `batches` yields, and call `abort` if an error
+    occurs. `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its thread.
+    """
+
+    hooks: Sending | nullcontext[None]
+
+    async def run(self) -> None: ...
+    def load(self) -> None: ...
+    def batches(self) -> Iterator[list[FlowNode]]: ...
+    async def add(self, batch: list[FlowNode]) -> None: ...
+    async def abort(self, error: BaseException) -> None: ...
+    def handle(self, service: FlowClient) -> FlowHandle[R]: ...
 
 
 class Submission(Generic[R]):
-    """A flow submission that is in progress.
-
-    Inside `with submission.hooks`, call `add` for each batch that `batches` yields, and `abort` if an error occurs.
-
-    `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its own thread.
+    """A `FlowSubmission` that writes the flow to the store.
 
     Args:
         flow: The flow to submit.
@@ -109,11 +129,6 @@ class Submission(Generic[R]):
         self._last_batch: list[FlowNode] = []
         self._has_started = False
         self._is_finished = False
-
-    @property
-    def stamp(self) -> tuple[Headers | None, str | None]:
-        """The headers and the `traceparent` that `hooks` has set."""
-        return self._whole.headers, self._whole.traceparent
 
     async def run(self, batch_size: int = PAGE) -> None:
         """Submit the whole flow. Raises the same errors as `Flow.submit`."""

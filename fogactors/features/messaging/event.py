@@ -8,9 +8,14 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, Final, Generic, TypeVar
 
-from fogactors.errors import ConfigError
+from msgspec import Raw
+
+from fogactors.errors import ConfigError, WireError
 from fogactors.util.clock import utc_now
-from fogactors.util.entropy import random_uuid
+from fogactors.util.entropy import random_hex, random_uuid
+from fogactors.util.tracing import causation_id
+from fogactors.util.tracing import correlation_id as current_correlation
+from fogactors.wire.calls import BAD_VALUE, reason, to_json
 from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS_PREFIX
 
@@ -122,3 +127,25 @@ def group_queue(group: str, pattern: str) -> str:
     Each `*` in the pattern is replaced with `+`, because queue names cannot contain `*`.
     """
     return f"{EVENTS_PREFIX}{group}.{pattern.replace('*', '+')}"
+
+
+def create_event(
+    source: str, event_type: str, data: Any, event_id: str | None = None, correlation_id: str | None = None
+) -> EventMessage:
+    """Validate and encode an event. See `EventBus.publish` for the arguments and errors."""
+    check_event_type(event_type)
+    id_ = event_id or random_hex(16)
+    wire = EventMessage(
+        event_id=id_,
+        event_type=event_type,
+        timestamp=utc_now(),
+        source=source,
+        correlation_id=correlation_id or current_correlation() or id_,
+        causation_id=causation_id(),
+    )
+    if data is not None:
+        try:
+            wire.data = Raw(to_json(data))
+        except BAD_VALUE as error:
+            raise WireError(f"event {event_type}: the data is not JSON serializable: {reason(error)}") from error
+    return wire

@@ -23,17 +23,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypedDict, TypeVar
 
 import anyio
-from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, Message
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
-from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported, WireError
+from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported
 from fogactors.features.messaging.event import (
     Event,
-    check_event_type,
     check_group,
     check_pattern,
+    create_event,
     event_of,
     group_queue,
 )
@@ -45,13 +44,9 @@ from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
-from fogactors.util.clock import loop_time, utc_now
+from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, convert_durations, to_seconds
-from fogactors.util.entropy import random_hex
 from fogactors.util.timings import DEFAULT_TIMINGS
-from fogactors.util.tracing import causation_id
-from fogactors.util.tracing import correlation_id as current_correlation
-from fogactors.wire.calls import BAD_VALUE, reason, to_json
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH
@@ -236,13 +231,20 @@ class EventBus(Connected, EventBusOptions):
             QueueFull: The broker rejected the event because a queue is full.
             MessageTooLarge: The message exceeds `max_body` or the broker's size limit.
         """
-        timeout = self.publish_timeout_s if timeout is None else to_seconds(timeout)
         wire = create_event(self.source, event_type, data, event_id, correlation_id)
         async with sending(wire, self.exchange):
-            await self.session.attach(wire, "data", Holder(f"event {wire.event_id}", "event"))
-            message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
-            await self.session.publish(self.exchange, event_type, message, mandatory=False, timeout=timeout)
+            await self.publish_message(wire, timeout)
         return event_of(wire, data)
+
+    async def publish_message(self, event: EventMessage, timeout: Duration | None = None) -> None:
+        """Upload the payloads of an encoded event and publish it, without running the submit hooks.
+
+        :meta private:
+        """
+        timeout = self.publish_timeout_s if timeout is None else to_seconds(timeout)
+        await self.session.attach(event, "data", Holder(f"event {event.event_id}", "event"))
+        message = Message(encode(event), type="event", correlation_id=event.correlation_id)
+        await self.session.publish(self.exchange, event.event_type, message, mandatory=False, timeout=timeout)
 
     async def subscribe(
         self,
@@ -402,25 +404,3 @@ def checked_prefetch(concurrency: int, prefetch: int | None, time_limit: float) 
             "lower prefetch or time_limit"
         )
     return prefetch
-
-
-def create_event(
-    source: str, event_type: str, data: Any, event_id: str | None = None, correlation_id: str | None = None
-) -> EventMessage:
-    """Validate and encode an event. See `EventBus.publish` for the arguments and errors."""
-    check_event_type(event_type)
-    id_ = event_id or random_hex(16)
-    wire = EventMessage(
-        event_id=id_,
-        event_type=event_type,
-        timestamp=utc_now(),
-        source=source,
-        correlation_id=correlation_id or current_correlation() or id_,
-        causation_id=causation_id(),
-    )
-    if data is not None:
-        try:
-            wire.data = Raw(to_json(data))
-        except BAD_VALUE as error:
-            raise WireError(f"event {event_type}: the data is not JSON serializable: {reason(error)}") from error
-    return wire

@@ -34,16 +34,16 @@ from fogactors.errors import (
     FogError,
     NoSuchService,
     QueueMissing,
-    RemoteError,
     Unroutable,
     WireError,
 )
+from fogactors.features.messaging.rpc_reply import decode_reply, value_of
 from fogactors.features.messaging.rpc_server import check_service, service_queue
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import has_references, may_need_payloads
-from fogactors.tasks.payloads.values import decode_value
+from fogactors.tasks.payloads.values import pinned
 from fogactors.util.clock import loop_time, utc_now
 from fogactors.util.durations import Duration, convert_durations, to_seconds
 from fogactors.util.tracing import causation_id, correlation_id
@@ -171,12 +171,19 @@ class RPCClient(Connected):
         timeout = to_seconds(timeout)
         if not 0 < timeout < math.inf:
             raise ValueError(f"timeout must be a positive, finite number of seconds, not {timeout!r}")
-        check_service(service)
         try:
             args = Raw(to_json(request))
         except BAD_VALUE as error:
             raise WireError(f"call to {service}: the request is not JSON serializable: {reason(error)}") from error
+        value = await self.call_raw(service, args, timeout)
+        return decode_reply(service, value, returns or Any)
 
+    async def call_raw(self, service: str, args: Raw, timeout: float) -> Raw:
+        """Send encoded arguments like `call`, and return the encoded value, which keeps its payloads in the cache.
+
+        :meta private:
+        """
+        check_service(service)
         _ = self.session  # This raises `UsageError` if the client is not open.
         wire = RpcRequest(
             id=self.replies.new_id(),
@@ -194,22 +201,22 @@ class RPCClient(Connected):
                 with _transferring(wire, deadline, "the request was not sent"):
                     await self.session.attach(wire, "args", Holder(f"call {wire.id}", ttl_s=timeout))
                 wire.timeout_s = max(deadline - loop_time(), MIN_TIMEOUT_S)
-            delivery = await self._ask(wire)
-            return await self._read_reply(wire, delivery, deadline, returns)
+            reply = await self._ask(wire)
+            await self._download(wire, reply, deadline)
+            return value_of(service, reply)
 
-    async def _read_reply(self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None) -> T:
-        """Return the value of a reply, and release the payloads of the call."""
-        reply = decode(delivery.body, RpcReply, delivery.content_type)
+    async def _download(self, request: RpcRequest, reply: RpcReply, deadline: float) -> None:
+        """Download the payloads of a reply, and release the payloads of the call."""
         session = self.session
         pins = None
         if reply.value is not None and has_references(reply.value):
             with _transferring(request, deadline, "the handler has run"):
                 pins = await session.fetch(reply.value)
+            reply.value = pinned(reply.value)
         if session.payloads is not None and (pins or has_references(request.args)):
             await session.payloads.release(f"call {request.id}")
-        return _decode_reply(request.service, reply, returns)
 
-    async def _ask(self, request: RpcRequest) -> Delivery:
+    async def _ask(self, request: RpcRequest) -> RpcReply:
         """Set a request's reply key and remaining timeout, then publish it and wait for the reply."""
         session = self.session
         service = request.service
@@ -255,7 +262,8 @@ class RPCClient(Connected):
             raise CallTimeout(f"call to {service}: no reply within {timeout:g} s; the handler may have run")
         if isinstance(outcome, FogError):
             raise outcome
-        return cast("Delivery", outcome)
+        delivery = cast("Delivery", outcome)
+        return decode(delivery.body, RpcReply, delivery.content_type)
 
     def _is_ready(self, service: str) -> bool:
         replies = self.replies
@@ -330,16 +338,3 @@ def _transferring(request: RpcRequest, deadline: float, state: str) -> Generator
         yield
     if scope.cancelled_caught:
         raise CallTimeout(f"call to {request.service}: the transfer of a large value or a file timed out; {state}")
-
-
-def _decode_reply(service: str, reply: RpcReply, returns: type[T] | None) -> T | Any:
-    if reply.error is not None:
-        code = "mismatch" if reply.error.code == "mismatch" else None
-        raise RemoteError(reply.error.type, reply.error.message, traceback=reply.error.traceback, code=code)
-    if reply.value is None:
-        raise WireError(f"call to {service}: the reply has neither a value nor an error")
-    value_type = Any if returns is None else returns
-    try:
-        return decode_value(reply.value, value_type)
-    except BAD_VALUE as error:
-        raise WireError(f"call to {service}: the reply does not match the `returns` type: {reason(error)}") from error

@@ -319,11 +319,11 @@ class Submitter:
         Raises:
             FogError: Any error that `submit` raises, except those that require the task's definition.
         """
-        task_id = fields.pop("task_id", None) or self._ids.new()
         deadline_s = to_seconds(deadline_s)
-        times = self._times(name, not_before, to_seconds(delay_s), deadline_s)
-        message = TaskMessage(id=task_id, name=name, args=args, tier=tier or "", **times, **fields)
-        task_id = await self._send(_correlate(message), deadline_s)
+        message = self._raw_message(name, tier, not_before, to_seconds(delay_s), deadline_s, args=args, **fields)
+        task_id = await self._send(message, deadline_s)
+        if message.may_be_duplicate:  # The application may have saved the ID that it chose.
+            await self._redirect(message, task_id)
         return Handle(task_id, None, self.results, name=name)
 
     async def resubmit(self, unsent: Message, *, redirect: bool = False) -> Handle[Any]:
@@ -351,20 +351,6 @@ class Submitter:
             await self._redirect(task, task_id)
         return Handle(task_id, None, self.results, name=task.name)
 
-    async def reserve(self, call: TaskCall[Any]) -> str:
-        """Validate a call and reserve an ID for it, without submitting it.
-
-        Args:
-            call: The task and its arguments, as returned by `task.call(...)`.
-
-        Returns:
-            An ID to use as the call's `reserved_id`.
-
-        Raises:
-            FogError: An error that `submit` would raise before it contacts the broker or the store.
-        """
-        return self.validate(call).id
-
     def validate(self, call: TaskCall[Any]) -> TaskMessage:
         """Validate a call and create its message, without submitting it.
 
@@ -377,7 +363,17 @@ class Submitter:
         Raises:
             FogError: An error that `submit` would raise before it contacts the broker or the store.
         """
-        task = self._prepare(_correlate(self._message(call)))
+        return self._validate(_correlate(self._message(call)))
+
+    def validate_raw(self, name: str, **options: Any) -> TaskMessage:
+        """Return the message that `submit_raw` would publish for a task without arguments. See `validate`.
+
+        :meta private:
+        """
+        return self._validate(self._raw_message(name, **options))
+
+    def _validate(self, task: TaskMessage) -> TaskMessage:
+        self._prepare(task)
         if task.idempotency_key is not None:
             check_key(task)
         return task
@@ -434,6 +430,19 @@ class Submitter:
             **self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s),
             **settings.message_fields(),
         )
+
+    def _raw_message(
+        self,
+        name: str,
+        tier: str | None = None,
+        not_before: datetime | None = None,
+        delay_s: float | None = None,
+        deadline_s: float | None = None,
+        task_id: str | None = None,
+        **fields: Any,
+    ) -> TaskMessage:
+        times = self._times(name, not_before, delay_s, deadline_s)
+        return _correlate(TaskMessage(id=task_id or self._ids.new(), name=name, tier=tier or "", **times, **fields))
 
     def _times(
         self, name: str, not_before: datetime | None, delay_s: float | None, deadline_s: float | None

@@ -154,9 +154,14 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
 
 def shrink_and_pin(raw: Raw) -> Raw:
     """Reduce JSON to `LARGE_BYTES`, and keep its payloads in the cache for as long as the result is referenced."""
-    pinned = _Pinned(shrink(bytes(raw), LARGE_BYTES))
-    pinned.pins = [Pin(local_cache(), reference.id) for reference in all_references(pinned)]
-    return Raw(pinned)
+    return pinned(shrink(bytes(raw), LARGE_BYTES))
+
+
+def pinned(raw: Raw | bytes) -> Raw:
+    """Return a copy of JSON that keeps its payloads in the cache for as long as the copy is referenced."""
+    copy = _Pinned(raw)
+    copy.pins = [Pin(local_cache(), reference.id) for reference in all_references(copy)]
+    return Raw(copy)
 
 
 def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -93,7 +93,7 @@ class Channel:
                     self.job = None
                     self._progress = None
 
-    def request(self, operation: Operation) -> bytes:
+    def request(self, operation: Operation, service: str = "") -> bytes:
         """Ask the worker to perform an operation, and return the result as JSON. Raises the operation's error.
 
         The task's time limit bounds the wait.
@@ -108,7 +108,7 @@ class Channel:
                 )
             number = next(self._numbers)
             try:
-                frame = encode(Request(number, operation, traceparent()))
+                frame = encode(Request(number, operation, traceparent(), service))
             except ValueError as error:
                 raise MessageTooLarge(f"{error}; send a reference to the data instead") from None
             self.send(frame)

@@ -19,6 +19,7 @@ from fogactors import errors
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.interception import Stamp
 from fogactors.tasks.logs.records import LogStyle
+from fogactors.wire import operations
 from fogactors.wire.calls import error_info
 from fogactors.wire.messages import ErrorInfo
 
@@ -184,56 +185,28 @@ class RelayedCall(Struct, frozen=True, array_like=True):
     stamp: Stamp | None = None
 
 
-class ReserveTasks(Struct, frozen=True, array_like=True, tag="reserve"):
-    """The operation that returns an ID and a queue for each call, because submit middleware needs them in advance."""
+class ValidateTasks(Struct, frozen=True, array_like=True, tag="validate"):
+    """The operation that returns a `TaskMessage` without arguments for each name and set of options."""
 
-    service: str
-    options: list[dict[str, Any]]
+    calls: list[tuple[str, dict[str, Any]]]
 
 
 class SubmitTasks(Struct, frozen=True, array_like=True, tag="submit"):
     """The operation that submits tasks. It returns a task ID or a `RelayedError` for each call."""
 
-    service: str
     calls: list[RelayedCall]
 
 
-class PublishEvent(Struct, frozen=True, array_like=True, tag="publish"):
-    """The operation that publishes an event. `data` is JSON. See `RelayedCall` for `stamp`."""
+class SendMessage(Struct, frozen=True, array_like=True, tag="send"):
+    """The operation that sends the JSON of a `FlowOutline`, an `EventMessage` or an `ActorMessage` without a reply."""
 
-    service: str
-    event_type: str
-    data: bytes
-    event_id: str
-    stamp: Stamp | None = None
-
-
-class CancelTask(Struct, frozen=True, array_like=True, tag="cancel"):
-    """The operation that cancels a task."""
-
-    service: str
-    task_id: str
-    name: str
-
-
-class GetTaskStatus(Struct, frozen=True, array_like=True, tag="status"):
-    """The operation that looks up a task's status."""
-
-    service: str
-    task_id: str
-
-
-class SendToActor(Struct, frozen=True, array_like=True, tag="actor"):
-    """The operation that sends an encoded `ActorMessage`. It returns the `ActorReply` if the message is an ask."""
-
-    service: str
+    kind: Literal["flow", "event", "tell"]
     message: bytes
 
 
 class ReadActor(Struct, frozen=True, array_like=True, tag="read actor"):
     """The operation that returns an actor's record once it differs from `known`."""
 
-    service: str
     address: str
     known: str | None
     timeout_s: float
@@ -242,7 +215,6 @@ class ReadActor(Struct, frozen=True, array_like=True, tag="read actor"):
 class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
     """The operation that waits for a task's result. The waiting task releases its slot."""
 
-    service: str
     task_id: str
     timeout_s: float
 
@@ -250,47 +222,46 @@ class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
 class FetchPayloads(Struct, frozen=True, array_like=True, tag="fetch"):
     """The operation that downloads the payloads in `references`, and keeps them cached until the task finishes."""
 
-    service: str
     references: bytes
 
 
 class ReserveFlow(Struct, frozen=True, array_like=True, tag="reserve flow"):
     """The operation that returns an ID for a flow."""
 
-    service: str
 
+class ReadFlowResults(Struct, frozen=True, array_like=True, tag="flow results"):
+    """The operation that returns a `ResultPage`."""
 
-class SubmitFlow(Struct, frozen=True, array_like=True, tag="submit flow"):
-    """The operation that submits a flow. `nodes` has the format of an `Outline`. See `RelayedCall` for `stamp`."""
-
-    service: str
     flow_id: str
-    name: str
-    nodes: list[bytes]
-    stamp: Stamp
+    node: int
+    start: int
 
 
-class QueryFlow(Struct, frozen=True, array_like=True, tag="query flow"):
-    """The operation that reads or resumes a flow."""
-
-    service: str
-    method: Literal["state", "results", "steps", "resume"]
-    flow_id: str
-    args: tuple[int, ...] = ()
-
-
-FlowOperation = ReserveFlow | SubmitFlow | QueryFlow
-TaskOperation = ReserveTasks | SubmitTasks | CancelTask | GetTaskStatus | WaitForTask | FetchPayloads
-ServiceOperation = TaskOperation | FlowOperation | PublishEvent | SendToActor | ReadActor
+ServiceOperation = (
+    operations.Operation
+    | ValidateTasks
+    | SubmitTasks
+    | SendMessage
+    | ReadActor
+    | WaitForTask
+    | FetchPayloads
+    | ReserveFlow
+    | ReadFlowResults
+)
+"""The operations that edge sites also relay, and those for which a site uses its own broker and store instead."""
 Operation = GetStep | PutStep | ServiceOperation
 
 
 class Request(Struct, frozen=True, array_like=True, tag="request"):
-    """A request from the running task for the parent to perform an operation. The response has the same `number`."""
+    """A request from the running task for the parent to perform an operation. The response has the same `number`.
+
+    `service` is the name of the service for a `ServiceOperation`.
+    """
 
     number: int
     operation: Operation
     traceparent: str | None
+    service: str
 
 
 class RelayedError(Struct, frozen=True, array_like=True):

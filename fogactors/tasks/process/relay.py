@@ -8,6 +8,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo, ProgressReporter, keep
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.process.frames import (
     FetchPayloads,
     GetStep,
@@ -66,20 +67,22 @@ class RequestRelay:
         """Perform a request in the task's trace. Errors are sent in the response and raised in the task."""
         try:
             with correlated(self._about.correlation_id, self._about.id), traced(request.traceparent):
-                result = await self._perform(request.operation)
-                return Response(request.number, to_json(result))
+                value = await self._perform(request.operation, request.service)
+                return Response(request.number, value)
         except Exception as error:
             return Response(request.number, error=RelayedError.of(error))
 
-    async def _perform(self, operation: Operation) -> object:
+    async def _perform(self, operation: Operation, service: str) -> bytes:
         if isinstance(operation, GetStep | PutStep):
-            return await self._perform_step(operation)
-        result = await self._find_service(operation.service).perform(operation)
-        if isinstance(operation, SubmitTasks | FetchPayloads):
-            self._kept.append(result)
+            return to_json(await self._perform_step(operation))
+        result = await self._find_service(service).perform(operation)
         if isinstance(operation, FetchPayloads):  # The pins stay in this process.
-            return None
-        return result
+            self._kept.append(result)
+            return to_json(None)
+        value = to_json(result)
+        if isinstance(operation, SubmitTasks) or has_references(value):
+            self._kept.append(result)
+        return value
 
     async def _perform_step(self, operation: GetStep | PutStep) -> str | None:
         if self._steps is None or operation.task_id != self._about.id:

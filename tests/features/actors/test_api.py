@@ -523,7 +523,7 @@ async def test_operations_that_cannot_commit_with_a_turn_are_rejected(shop):
     async with shop.testing():
         with pytest.raises(RemoteError, match="cannot wait for a task"):
             await Box.ref("a").ask(Box.run, 0)
-        with pytest.raises(RemoteError, match="changing a schedule"):
+        with pytest.raises(RemoteError, match="cannot manage schedules"):
             await Box.ref("a").ask(Box.run, 1)
 
 
@@ -803,8 +803,8 @@ async def test_sender_that_used_the_broker_closes_with_an_unsent_message(shop):
     async with shop.testing() as fog:
         fog.store.unavailable = True
         async with sender.Sender(shop.name, local_store(fog.store), fog.bus, None).open() as closing:
-            await closing.send(message)
-            unsent = asyncio.create_task(closing.send(message))
+            await closing.tell(message)
+            unsent = asyncio.create_task(closing.tell(message))
             await asyncio.sleep(0)
         with pytest.raises(StoreUnavailable, match="disconnected"):
             await unsent

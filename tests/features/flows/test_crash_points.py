@@ -113,7 +113,8 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
     )
     flow_id = ""
     with suppress(FogError):
-        submission = await FlowSubmitter(submitter).submission(flow)
+        flows = FlowSubmitter(submitter)
+        submission = flows.submission(flow, await flows.new_id())
         flow_id = submission.handle(submitter.results).id
         await submission.run(batch_size=2)
     has_crashed = process.dead

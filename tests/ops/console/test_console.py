@@ -107,7 +107,8 @@ class Up:
 
     async def submit_flow(self, flow) -> str:
         async with shopping(self.services) as submitter:
-            submission = await FlowSubmitter(submitter).submission(flow)
+            flows = FlowSubmitter(submitter)
+            submission = flows.submission(flow, await flows.new_id())
             await submission.run()
             return submission.handle(shop.shop).id
 

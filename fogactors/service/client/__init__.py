@@ -1,0 +1,13 @@
+"""The operations of a service, and their implementation in each context in which an application's code can run.
+
+`ServiceInternals.use` selects the implementation. docs/reference/contexts.md lists the resulting behavior.
+
+| Module | Class | Context | Behavior |
+|---|---|---|---|
+| `base` | `Client` | | Defines the operations, and rejects each one by default |
+| `direct` | `DirectClient` | Clients, tasks and handlers | Uses the broker and the store |
+| `site` | `SiteClient` | A central service at an edge site | Uses the site's backlog and its uplink |
+| `child` | `ChildClient` | Tasks with `process=True` | Has the worker's client perform the operation |
+| `turn` | `TurnClient` | The methods of durable actors | Adds messages to the turn's commit |
+| `offload` | `OffloadableClient`, `OffloadedClient` | Tasks with `offload=True` | Sends messages from the task's site |
+"""

@@ -1,0 +1,154 @@
+"""The interface that every client implements."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec import Raw
+
+from fogactors.errors import PartiallySubmitted, UsageError
+
+if TYPE_CHECKING:
+    from fogactors.edge.client import UplinkStatus
+    from fogactors.features.actors.store import KeyPage
+    from fogactors.features.actors.turn import ActorSnapshot
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.flows.model import FlowState, ResultPage, StepStatus
+    from fogactors.features.flows.submit import FlowSubmission
+    from fogactors.features.schedules.manage import ScheduleClient
+    from fogactors.service.nodes import Node
+    from fogactors.tasks.client.handle import Handle
+    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+    from fogactors.tasks.task import TaskCall
+    from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
+
+R = TypeVar("R")
+
+
+class Client:
+    """The operations on one service.
+
+    A subclass overrides the operations that work in its context. Every other operation raises the subclass's
+    `rejection`, so a new operation cannot silently have the wrong effect. Procrastinate's `BaseConnector` is similar.
+    """
+
+    def rejection(self, action: str) -> UsageError:
+        """Return the error for an unsupported action, such as `wait for a task`. It must suggest an alternative."""
+        raise NotImplementedError(action)
+
+    # -- submitting tasks
+
+    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+        """Submit a task. See `Submitter.submit`."""
+        raise self.rejection("submit a task")
+
+    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+        """Submit several tasks. See `Submitter.submit_many`."""
+        handles: list[Handle[R]] = []
+        try:
+            for call in calls:
+                handle = await self.submit(call)
+                handles.append(handle)
+        except Exception as error:
+            text = f"{len(handles)} tasks were submitted before an error occurred: {error}"
+            raise PartiallySubmitted(text, handles) from error
+        return handles
+
+    async def submit_raw(self, name: str, args: Raw, **options: Any) -> str:
+        """Submit a task without its definition, and return its ID. See `Submitter.submit_raw`."""
+        raise self.rejection("submit a task")
+
+    async def validate(self, name: str, **options: Any) -> TaskMessage:
+        """Return the message that `submit_raw` would publish for a task without arguments."""
+        raise self.rejection("submit a task")
+
+    # -- the operations of handles
+
+    async def wait(self, task_id: str, timeout: float) -> TaskResult:
+        """Wait up to `timeout` seconds for the outcome of a task or a flow. See `Handle.outcome`."""
+        raise self.rejection("wait for a task")
+
+    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
+        """Return any of the stored results of these tasks. This is an optimization; callers `wait` for the rest."""
+        return []
+
+    async def fetch(self, value: Raw) -> object:
+        """Download the payloads of a result, and return an object that keeps them in the cache."""
+        raise self.rejection("download a result")
+
+    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+        """Cancel a task or a flow. See `Handle.cancel`."""
+        raise self.rejection("cancel a task")
+
+    async def where(self, task_id: str) -> TaskStatus:
+        """Return the status of a task or a flow. See `Handle.status`."""
+        raise self.rejection("read the status of a task")
+
+    # -- flows
+
+    async def new_flow_id(self) -> str:
+        """Return an unused ID for a flow."""
+        raise self.rejection("submit a flow")
+
+    def flow_submission(self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
+        """Prepare the submission of a flow, without storing or sending anything."""
+        raise self.rejection("submit a flow")
+
+    async def flow_state(self, flow_id: str) -> FlowState | None:
+        """Return the state of a flow. See `FlowStore.state`."""
+        raise self.rejection("read a flow")
+
+    async def flow_results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
+        """Return a page of a node's results. See `FlowStore.results`."""
+        raise self.rejection("read a flow")
+
+    async def flow_steps(self, flow_id: str, start: int) -> list[StepStatus]:
+        """Return a page of a flow's steps. See `FlowStore.steps`."""
+        raise self.rejection("read a flow")
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        """Resume a failed flow. See `FlowHandle.resume`."""
+        raise self.rejection("resume a flow")
+
+    # -- events and remote functions
+
+    async def publish(self, event: EventMessage) -> None:
+        """Publish an event. The caller runs the submit hooks."""
+        raise self.rejection("publish an event")
+
+    async def call(self, function: str, args: Raw, timeout_s: float) -> Raw:
+        """Call a remote function, and return its encoded value, which keeps its payloads in the cache."""
+        raise self.rejection("call a remote function")
+
+    # -- durable actors
+
+    async def tell(self, message: ActorMessage) -> None:
+        """Send a message to an actor. The caller runs the submit hooks."""
+        raise self.rejection("send a message to an actor")
+
+    async def ask(self, message: ActorMessage) -> ActorReply:
+        """Send a message like `tell`, and return the reply, which keeps its payloads in the cache."""
+        raise self.rejection("ask an actor")
+
+    async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
+        """Return an actor's record. See `Sender.read`."""
+        raise self.rejection("query an actor")
+
+    async def actor_keys(self, path: str, cursor: str) -> KeyPage:
+        """Return a page of the keys of an actor class. See `Service.actor_keys`."""
+        raise self.rejection("list actors")
+
+    # -- administration
+
+    def schedules(self) -> ScheduleClient:
+        """Return the client that manages schedules."""
+        raise self.rejection("manage schedules")
+
+    async def nodes(self, label: str | None) -> list[Node]:
+        """Return the nodes that run the service. See `Service.nodes`."""
+        raise self.rejection("list nodes")
+
+    async def uplink(self) -> UplinkStatus | None:
+        """Return the state of the uplink, or `None` outside an edge site."""
+        raise self.rejection("read the state of the uplink")

@@ -1,0 +1,231 @@
+"""The client of a process that is connected to the service's broker and store."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import anyio
+from msgspec import Raw
+
+from fogactors.bus.base import CONNECT_TIMEOUT_S, Message
+from fogactors.edge.client import UplinkStatus, read_uplink
+from fogactors.errors import BusUnavailable, CallTimeout, ConfigError, StoreFull
+from fogactors.features import messaging
+from fogactors.features.messaging.session import Connected, Session
+from fogactors.service.client.base import Client
+from fogactors.service.nodes import Node, live_nodes
+from fogactors.store import Store
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.interception import relayed
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.slot import waiting
+from fogactors.wire.codec import encode
+
+if TYPE_CHECKING:
+    from fogactors.features.actors.sender import Sender
+    from fogactors.features.actors.store import KeyPage
+    from fogactors.features.actors.turn import ActorSnapshot
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.flows.model import FlowState, ResultPage, StepStatus
+    from fogactors.features.flows.relayed import FlowOutline
+    from fogactors.features.flows.submit import FlowSubmission, FlowSubmitter
+    from fogactors.features.schedules.manage import ScheduleClient
+    from fogactors.tasks.client.handle import Handle
+    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+    from fogactors.tasks.task import TaskCall
+    from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
+
+C = TypeVar("C", bound=Connected)
+R = TypeVar("R")
+
+
+@dataclass
+class DirectClient(Client):
+    """A client that holds a service's connections, and supports every operation.
+
+    Attributes:
+        service: The name of the service.
+        store: The store that holds the results and schedules.
+        stack: The exit stack for the clients that are opened on first use.
+        actors: The sender for the service's durable actors, if it has any.
+        scheduler: The client for schedules. By default, it is created on first use.
+        only_node: The node that runs every task, if the whole system runs in this process.
+        drain: A function that waits for the work running in this process, if it has workers.
+        check: A function that raises an error if the client must not accept new work.
+    """
+
+    service: str
+    submitter: Submitter
+    session: Session
+    store: Store
+    stack: AsyncExitStack
+    actors: Sender | None = None
+    scheduler: ScheduleClient | None = None
+    only_node: Node | None = None
+    drain: Callable[[], Awaitable[None]] | None = None
+    check: Callable[[], None] = lambda: None
+    _events: messaging.EventBus | None = None
+    _calls: messaging.RPCClient | None = None
+    _opening: anyio.Lock = field(default_factory=anyio.Lock)
+
+    @property
+    def payloads(self) -> Payloads:
+        """The client for the payload store."""
+        return self.submitter.components.payloads
+
+    # -- tasks
+
+    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+        return await self.submitter.submit(call)
+
+    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+        return await self.submitter.submit_many(calls)
+
+    async def submit_raw(self, name: str, args: Raw, **options: Any) -> str:
+        return await self.submitter.submit_raw(name, args, **options)
+
+    async def validate(self, name: str, **options: Any) -> TaskMessage:
+        return self.submitter.validate_raw(name, **options)
+
+    async def wait(self, task_id: str, timeout: float) -> TaskResult:
+        return await self.submitter.results.wait(task_id, timeout)
+
+    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
+        return await self.submitter.results.read_many(task_ids)
+
+    async def fetch(self, value: Raw) -> object:
+        return await self.submitter.results.fetch(value)
+
+    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+        return await self.submitter.results.cancel(task_id, name=name)
+
+    async def where(self, task_id: str) -> TaskStatus:
+        return await self.submitter.results.where(task_id)
+
+    # -- flows
+
+    @cached_property
+    def _flows(self) -> FlowSubmitter:
+        from fogactors.features.flows.submit import FlowSubmitter
+
+        return FlowSubmitter(self.submitter)
+
+    async def new_flow_id(self) -> str:
+        return await self._flows.new_id()
+
+    def flow_submission(self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
+        return self._flows.submission(flow, flow_id)
+
+    async def flow_state(self, flow_id: str) -> FlowState | None:
+        return await self._flows.flow_state(flow_id)
+
+    async def flow_results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
+        return await self._flows.advancer.flows.results(flow_id, node, start)
+
+    async def flow_steps(self, flow_id: str, start: int) -> list[StepStatus]:
+        return await self._flows.flow_steps(flow_id, start)
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        return await self._flows.resume_flow(flow_id)
+
+    # -- events and remote functions
+    #
+    # Their clients are opened on first use, because the broker user may lack permission for either feature.
+
+    async def publish(self, event: EventMessage) -> None:
+        if self._events is None:
+            async with self._opening:
+                self._events = self._events or await self._open(messaging.EventBus(self.session, source=self.service))
+        await self._events.publish_message(event)
+
+    async def call(self, function: str, args: Raw, timeout_s: float) -> Raw:
+        # Release the calling task's slot during the wait, because the remote function may need that slot.
+        return await waiting(lambda: self._call(function, args, timeout_s))
+
+    async def _call(self, function: str, args: Raw, timeout_s: float) -> Raw:
+        if self._calls is not None:
+            return await self._calls.call_raw(function, args, timeout_s)
+        with anyio.move_on_after(timeout_s):  # Opening the client counts toward the timeout.
+            async with self._opening:
+                self._calls = self._calls or await self._open(self._create_rpc_client())
+            return await self._calls.call_raw(function, args, timeout_s)
+        if self._calls is None:
+            raise BusUnavailable(f"call to {function}: the request could not be sent within {timeout_s:g} s")
+        raise CallTimeout(f"call to {function}: no reply within {timeout_s:g} s; the handler may have run")
+
+    def _create_rpc_client(self) -> messaging.RPCClient:
+        return messaging.RPCClient(self.session)
+
+    async def _open(self, client: C) -> C:
+        with anyio.move_on_after(CONNECT_TIMEOUT_S):
+            await self.session.bus.wait_open()
+        return await self.stack.enter_async_context(client)
+
+    # -- durable actors
+
+    async def tell(self, message: ActorMessage) -> None:
+        await self._sender(message.address).tell(message)
+
+    async def ask(self, message: ActorMessage) -> ActorReply:
+        return await self._sender(message.address).ask(message)
+
+    async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
+        return await self._sender(address).read(address, known, timeout_s)
+
+    async def actor_keys(self, path: str, cursor: str) -> KeyPage:
+        from fogactors.features.actors.store import ActorStore
+
+        return await ActorStore(self.store).keys(path, cursor)
+
+    def _sender(self, address: str) -> Sender:
+        if self.actors is None:
+            raise ConfigError(f"actor {address} was defined after its service connected; import it earlier")
+        return self.actors
+
+    # -- administration
+
+    def schedules(self) -> ScheduleClient:
+        from fogactors.features.schedules.manage import ScheduleClient
+
+        if self.scheduler is None:
+            self.scheduler = ScheduleClient(self.store)
+        return self.scheduler
+
+    async def nodes(self, label: str | None) -> list[Node]:
+        if self.only_node is not None:
+            return [self.only_node]
+        return await live_nodes(self.store, self.service, label)
+
+    async def uplink(self) -> UplinkStatus | None:
+        return await read_uplink(self.store)
+
+    # -- the work that a `DeferringClient` has saved
+    #
+    # Its submit hooks have already run. These methods are safe to repeat after an error or a crash.
+
+    async def publish_task(self, task: TaskMessage) -> str:
+        """Publish a task. Return its ID or, if it is a duplicate, that of the original task."""
+        with relayed((task.headers, task.traceparent)):
+            handle = await self.submitter.resubmit(Message(encode(task)), redirect=True)
+        return handle.id
+
+    async def publish_flow(self, outline: FlowOutline) -> None:
+        """Store a flow and start it, unless it has already finished or was cancelled."""
+        if await self.store.result(outline.id) is not None:
+            return
+        submission = outline.prepare(self.flow_submission)
+        for batch in submission.batches():  # `run` would fail the flow after an error.
+            await submission.add(batch)
+
+    async def hold_result(self, holder: str, task_id: str, seconds: float) -> None:
+        """Keep a task's result from expiring until `release_results` is called, or for at most `seconds`."""
+        with suppress(StoreFull):  # `fogactors status` reports a rejected hold.
+            await self.store.holds.hold(holder, [task_id], seconds)
+
+    async def release_results(self, holder: str) -> None:
+        """Let the results that `hold_result` has kept expire."""
+        await self.store.holds.release(holder, self.submitter.components.result_ttl_s)
