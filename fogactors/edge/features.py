@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any
 
 from msgspec import json
@@ -11,6 +12,7 @@ from fogactors.edge.client import ask_relay
 from fogactors.features.actors.sender import Sender
 from fogactors.features.messaging.rpc_client import RPCClient
 from fogactors.store import Store
+from fogactors.tasks.payloads.references import has_references
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import ActorMessage, ActorReply, RpcReply, RpcRequest
 from fogactors.wire.operations import CallRequest
@@ -26,9 +28,15 @@ class SiteSender(Sender):
         """Return the backlog's queue, which the caller must declare."""
         return work_topology(actor_queue(service).partition(".")[2], levels=True)
 
-    async def _ask(self, message: ActorMessage) -> ActorReply:
+    async def ask(self, message: ActorMessage) -> ActorReply:
         body = await ask_relay(self._store, CallRequest("ask", json.encode(message), message.timeout_s))
         return decode(body, ActorReply)
+
+    def _next_batch(self) -> list[Any]:
+        """Send a message with files alone, because a file that cannot be forwarded fails its whole batch."""
+        calls = super()._next_batch()
+        without_files = list(takewhile(lambda call: not has_references(call.item[1].encode()), calls))
+        return without_files or calls[:1]
 
     async def _send_batch(self, unsent: list[Any]) -> None:
         await self._queue_batch(unsent)

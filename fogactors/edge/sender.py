@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 import anyio
+from msgspec import json
 from msgspec.structs import replace
 
 from fogactors.core import Events
@@ -17,6 +18,7 @@ from fogactors.edge.uplink import Uplink
 from fogactors.embedded.broker.channel import MemoryDelivery, StoredMessage
 from fogactors.embedded.broker.shovel import Batch, Errors, attempt_all
 from fogactors.errors import FogError, StoreFull, StoreUnavailable
+from fogactors.features.actors.files import message_holder
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
@@ -25,9 +27,11 @@ from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.retries import PERMANENT
 from fogactors.util.clock import utc_now
 from fogactors.util.timeline import STEP_S
-from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
+from fogactors.wire.codec import decode
+from fogactors.wire.messages import ActorBatch, ActorMessage, ErrorInfo, TaskMessage, TaskResult
 from fogactors.wire.operations import CancelRequest, Parcel
 from fogactors.wire.topology import DLX
+from fogactors.wire.work import actor_service
 
 CHECK_S: Final = 1.0
 _CANCELLATIONS: Final = "cancellations"
@@ -100,8 +104,8 @@ class UplinkSender:
         for outbound in outgoing:
             error = failures.get(outbound.delivery)
             if error is None:
-                if outbound.task is not None and has_references(outbound.task.args):
-                    await self._uplink.payloads.release(outbound.task.id)
+                for holder in _holders_of(outbound):
+                    await self._uplink.payloads.release(holder)
             elif is_permanent(error):
                 await self._dead_letter(outbound.delivery, failures.pop(outbound.delivery))
         return [failures.get(outbound.delivery) for outbound in outgoing]
@@ -186,6 +190,19 @@ class UplinkSender:
             raise FogError("the site's own store is full; increase [store] memory_mb") from None
         except StoreUnavailable:
             return  # The disk is full. The journal saves the result once forwarding has freed some space.
+
+
+def _holders_of(outbound: Outbound) -> list[str]:
+    """Return the payload holders that the site no longer needs once the center has accepted a message."""
+    delivery = outbound.delivery
+    if not has_references(delivery.body):
+        return []
+    if outbound.task is not None:
+        return [outbound.task.id]
+    if outbound.item is None or actor_service(delivery.queue) is None:
+        return []  # The message is a dead letter, or an event that local handlers may not have received yet.
+    messages = json.decode(decode(delivery.body, ActorBatch).messages, type=list[ActorMessage])
+    return [message_holder(message).name for message in messages if has_references(message.args)]
 
 
 def _task_of(delivery: MemoryDelivery) -> TaskMessage | None:

@@ -15,6 +15,7 @@ from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
 from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
 from fogactors.features.actors.fallback import FallbackConsumer, FallbackQueue
+from fogactors.features.actors.files import FILES
 from fogactors.features.actors.host import RELEASE_S, Host, HostConfig
 from fogactors.features.actors.store import ActorStore
 from fogactors.features.actors.turn import (
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from fogactors.service.internals import ServiceInternals
     from fogactors.service.service import Service
     from fogactors.store import Store
+    from fogactors.tasks.payloads.client import Payloads
 
 _BACKOFF: Final = Backoff(max_s=2.0)
 
@@ -121,12 +123,19 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
             outgoing = Message(body, type="event", correlation_id=event.correlation_id)
             await client.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
         elif kind == RELEASE_KIND:
-            await client.release_results(message.holder or "")
+            await _release(client, message.holder or "")
         else:
             await outcomes.publish_work(client, message, is_flow=kind == FLOW_KIND)
 
     service = own if name == own.name else _find(name)
     await service.connection.run(publish)
+
+
+async def _release(client: DirectClient, holder: str) -> None:
+    if holder.startswith(FILES):
+        await client.payloads.index.release(holder)
+    else:
+        await client.release_results(holder)
 
 
 async def _read_outcome(
@@ -147,6 +156,7 @@ async def serve_actors(
     system: ActorSystem,
     session: Session,
     store: Store,
+    payloads: Payloads,
     *,
     node: str,
     labels: Collection[str] | None,
@@ -179,6 +189,7 @@ async def serve_actors(
         node=node,
         types=types,
         store=store,
+        payloads=payloads,
         publish=partial(_publish, service.internals, session),
         read_outcome=partial(_read_outcome, service.internals),
         has_backlog=fallback.has_backlog,

@@ -117,6 +117,7 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
             fog.actors,
             session,
             store,
+            fog.submitter.components.payloads,
             node=NODE,
             labels=None,
             now=fog.now,

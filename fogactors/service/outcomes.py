@@ -32,7 +32,7 @@ from fogactors.service.internals import internals_of
 from fogactors.tasks.client.handle import Handle, encoded_value
 from fogactors.tasks.interception import submit_in_worker
 from fogactors.tasks.payloads.references import find_references, has_references
-from fogactors.tasks.payloads.values import inflate
+from fogactors.tasks.payloads.values import inflate, pinned
 from fogactors.tasks.retry import Skip
 from fogactors.tasks.task import TaskCall, Work
 from fogactors.wire.calls import error_info
@@ -167,10 +167,10 @@ async def _outcome_of(service: ServiceInternals, result: TaskResult) -> Raw | Ta
         else:
             handle = Handle[Any](task_id, None, service)
         value = await encoded_value(handle, result)
-        payload_bytes = sum(reference.size for reference in find_references(value))
+        payload_bytes = sum(reference.size for reference in find_references(value) if reference.kind != "file")
         check_size(subject, len(value) + payload_bytes, MAX_MESSAGE_BYTES)
         if has_references(value):
             _pins = await service.fetch(value)  # The payloads stay in the cache while this object exists.
-        return Raw(inflate(value))
+        return pinned(inflate(value))
     except (TaskError, MessageTooLarge, PayloadLost) as error:
         return TaskFailure(task_id=task_id, state=result.state, error=error_info(error))

@@ -48,6 +48,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
                 program.system,
                 session,
                 program.clients.store,
+                session.payloads,
                 node=settings.node.name,
                 labels=labels,
                 now=program.context.now,

@@ -356,7 +356,9 @@ class Function:
         except (TypeError, ValueError) as error:
             raise self.definition_error(f"{what}: {reason(error)}") from error
         if foreign is not None and _is_file(foreign):
-            raise self.definition_error(f"{what}: an actor cannot store or receive a File; pass the file to a task")
+            raise self.definition_error(
+                f"{what}: an actor's state cannot hold a File; save the file elsewhere, and store its location"
+            )
         if foreign is not None:
             raise self.definition_error(f"{what}: {foreign.__qualname__} is not JSON serializable; {JSON_TYPES}")
         return hint

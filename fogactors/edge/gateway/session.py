@@ -303,6 +303,7 @@ class SiteSession:
         service = message.address.partition("/")[0]
         self.peer.require(service, is_exact=True)
         message = self._submissions.restrict_message(service, message)
+        await self._submissions.store_files(message)
         sender = await self._center.sender(service)
         reply = await sender.ask(replace(message, timeout_s=max(timeout_s, MIN_TIMEOUT_S)))
         return to_json(reply)

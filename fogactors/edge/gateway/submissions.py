@@ -33,6 +33,7 @@ from fogactors.embedded.broker.routing import topic_matches
 from fogactors.embedded.broker.shovel import attempt_all
 from fogactors.errors import AccessRefused, FogError, MessageTooLarge, QueueFull, QueueMissing, StoreError, WireError
 from fogactors.features.actors.fallback import batch_item
+from fogactors.features.actors.files import message_holder
 from fogactors.features.actors.store import ActorStore, Batch
 from fogactors.features.actors.timers import ActorClock
 from fogactors.features.actors.turn import MAX_MESSAGE_BYTES, check_size
@@ -45,7 +46,7 @@ from fogactors.store.results import duplicate_result
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.interception import relayed
 from fogactors.tasks.payloads.index import Holder
-from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
@@ -373,11 +374,20 @@ class SiteSubmissions:
         settings = self._center.settings
         messages = json.decode(batch.messages, type=list[ActorMessage])
         messages = [replace(self.restrict_message(service, message, item.age_s), timeout_s=0.0) for message in messages]
+        for message in messages:
+            await self.store_files(message)
         items = [batch_item(message, json.encode(message)) for message in messages]
         # The backlog is in order, so a batch never has to wait for an earlier one.
         posted = Batch(scoped(batch.sender, self._peer.name), batch.number, 0, items)
         actors = ActorStore(self._store, settings.store.idempotency_ttl_s)
         return _SubmitStep(partial(actors.post_queued, service, posted, is_ordered=True), is_concurrent=False)
+
+    async def store_files(self, message: ActorMessage) -> None:
+        """Store the files that the site has uploaded for a message from `restrict_message`."""
+        if any(reference.kind != "file" for reference in find_references(message.args)):
+            raise WireError("the only payloads that a message for an actor can have are files")
+        self._peer.require_payloads(bytes(message.args))
+        await self._center.payloads.store_references(message.args, message_holder(message))
 
     def restrict_message(self, service: str, message: ActorMessage, age_s: float = 0.0) -> ActorMessage:
         """Check a message for an actor. Return a copy with the site's name, and without the fields of other senders."""
@@ -386,8 +396,8 @@ class SiteSubmissions:
         clock = self._store.clock
         if not (address.startswith(f"{service}/") and address.count("/") >= 2 and address.isprintable()):
             raise WireError(f"{address!r} is not the address of an actor of service {service}")
-        if max(len(message.id), len(message.idempotency_key or "")) > MAX_ID or has_references(message.args):
-            raise WireError("the message has a payload, or its ID or its idempotency key is too long")
+        if max(len(message.id), len(message.idempotency_key or "")) > MAX_ID:
+            raise WireError("the message's ID or its idempotency key is too long")
         check_size(f"the message {message.method} for actor {address}", len(message.args), MAX_MESSAGE_BYTES)
 
         now_ms = ActorClock(clock.now, lambda: clock.offset).to_ms(clock.now())

@@ -17,6 +17,7 @@ from fogactors.errors import (
     ActorError,
     FogError,
     MessageTooLarge,
+    PayloadStoreFull,
     StartFailed,
     StoreError,
     StoreFull,
@@ -27,6 +28,7 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
+from fogactors.features.actors.files import FILES, message_holder, reply_holder, timer_holder
 from fogactors.features.actors.handoff import Offer
 from fogactors.features.actors.outcomes import TaskFailure, with_outcome
 from fogactors.features.actors.queries import check_read_only
@@ -56,6 +58,11 @@ from fogactors.tasks.events import MessageDeadLettered, MessageRetried, RequestF
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.invoke import invoke, user_failure
 from fogactors.tasks.middleware import installed
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.local import private_directory
+from fogactors.tasks.payloads.references import find_references, has_references
+from fogactors.tasks.payloads.retries import PERMANENT
+from fogactors.tasks.payloads.values import decode_arguments
 from fogactors.tasks.retry import RetryPolicy, Skip, delay_after, retry_traceback
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.util.clock import monotonic, utc_now
@@ -217,7 +224,10 @@ class Activation:
             error = WorkerLost(f"{self._claim.crashes} workers died or froze while they held this message")
             await self._fail(body, message, error, "worker_lost")
             return
-        await self._run_turn(body, message)
+        if has_references(message.args):
+            await self._run_turn_with_files(body, message)
+        else:
+            await self._run_turn(body, message)
 
     async def _fill_from_timer(self, body: bytes, message: ActorMessage, due_ms: int) -> bool:
         """Fill in a due timer's message from the record. If nothing should run, remove it and return `False`."""
@@ -227,6 +237,8 @@ class Activation:
             self._remove(body)
             return False
 
+        if has_references(timer.args):  # A periodic timer, or the wait for an outcome, may outlast the maximum age.
+            await self._host.config.payloads.renew((), timer_holder(timer, self._now_ms))
         message.args = timer.args
         message.headers = timer.headers
         if timer.period_ms:
@@ -323,7 +335,7 @@ class Activation:
         try:
             if method is None:
                 raise UnknownMethod(f"actor {kind.name} has no method {message.method!r} on this worker")
-            args, kwargs = method.arguments.decode(message.args)
+            args, kwargs = decode_arguments(method.arguments, message.args)
         except UnknownMethod as error:
             await self._postpone(body, message, error, "unknown_task")
             return
@@ -356,6 +368,8 @@ class Activation:
                 reply = self._encode_reply(method, value)
             state = self._encode_state(actor)
             turn.is_over = True
+            if turn.timers or has_references(reply):
+                await self._upload_files(turn, reply)
             await self._host.wait_for_next_commit_if_full()
             self._commit(body, message, turn, state, Raw(reply))
         except BaseException as error:
@@ -367,6 +381,7 @@ class Activation:
             turn.is_over = True
             self._actor = None
             running.set(None)
+            await self._release_uploads(turn)
             await self._retry(body, message, _without_cancellation(error), interceptor)
         finally:
             turn.is_over = True
@@ -378,9 +393,11 @@ class Activation:
         timer = ActorTimer(random_hex(8), message.method, message.args, due_ms, headers=message.headers)
         turn.timers[INTERNAL + timer.id] = timer
         try:
+            await self._upload_files(turn, _NULL)
             await self._host.wait_for_next_commit_if_full()
             self._commit(body, message, turn, self._record.state, Raw(_NULL))
-        except (MessageTooLarge, StoreFull) as error:  # A retry would delay the timers that could free the space.
+        except (StoreFull, *PERMANENT) as error:  # A retry would delay the timers that could free the space.
+            await self._release_uploads(turn)
             await self._fail(body, message, error, "rejected")
 
     def _new_turn(self, message: ActorMessage) -> Turn:
@@ -397,6 +414,8 @@ class Activation:
     def _encode_state(self, actor: Durable) -> Raw:
         try:
             state = to_json(actor)
+            if has_references(state):
+                raise ValueError("a state cannot hold a File; save the file elsewhere, and store its location")
             # Encoding does not check types, and a field of the wrong type would block the actor once it was stored.
             self._actor = self._kind.state.decode(state)
             for name, annotation, is_untyped in self._kind.fields:
@@ -407,6 +426,56 @@ class Activation:
         except BAD_VALUE as error:
             raise WireError(f"the turn left the state of {self._kind.name} invalid: {reason(error)}") from None
         return Raw(state)
+
+    # -- files
+
+    async def _run_turn_with_files(self, body: bytes, message: ActorMessage) -> None:
+        try:
+            _pins = await self._host.config.payloads.fetch(message.args)  # The pins keep the files in the cache.
+        except PERMANENT as error:
+            await self._fail(body, message, error, "bad_arguments")
+            return
+        except StoreError as error:
+            raise self._block(message, error) from None
+        async with private_directory():
+            await self._run_turn(body, message)
+
+    async def _upload_files(self, turn: Turn, reply: bytes) -> None:
+        """Store the files of a turn's timers and of its reply."""
+        config = self._host.config
+        try:
+            for timer in turn.timers.values():
+                if timer is not None and has_references(timer.args):
+                    holder = timer_holder(timer, self._now_ms)
+                    turn.uploads.append(holder.name)
+                    await config.payloads.store_references(timer.args, holder)
+            await config.payloads.store_references(reply, reply_holder(turn.message, config.idempotency_ttl_s))
+        except PayloadStoreFull:  # Do not wait, because the actor's later messages may be occupying the space.
+            raise
+        except StoreError as error:
+            await self._release_uploads(turn)
+            raise self._block(turn.message, error) from None
+
+    async def _release_uploads(self, turn: Turn) -> None:
+        for holder in turn.uploads:
+            await self._host.config.payloads.release(holder)
+
+    async def _keep_files(self, message: ActorMessage, dead_letter: DeadLetter) -> None:
+        """Keep the files of a message for as long as its dead letter."""
+        ids = [reference.id for reference in find_references(message.args)]
+        try:
+            await self._host.config.payloads.index.hold(Holder(dead_letter.id, "dead"), 0, ids, is_forced=True)
+        except StoreError as error:
+            raise self._block(message, error) from None
+
+    def _release_message(self, turn: Turn) -> None:
+        """Release the files of a turn's message after the commit. Those of a timer are released with the timer."""
+        if has_references(turn.message.args) and self._timer_name is None and not self.is_outbox:
+            self._release_after_commit(turn, message_holder(turn.message))
+
+    def _release_after_commit(self, turn: Turn, holder: Holder) -> None:
+        method = f"{RELEASE_KIND} {self._kind.service}"
+        turn.enqueue(ActorMessage(id=turn.message.id, method=method, holder=holder.name))
 
     # -- outcomes
 
@@ -426,6 +495,7 @@ class Activation:
             raise self._block(message, StoreFull(text))
 
         reply = self._encode(message, ActorReply(id=reply_id(message), value=value))
+        self._release_message(turn)
         self._save(turn, record, stored)
         self._remove(body, message, turn, reply)
         if turn.forgets:
@@ -479,7 +549,7 @@ class Activation:
     def _timer_changes(
         self, turn: Turn, before: dict[str, ActorTimer], after: dict[str, ActorTimer]
     ) -> list[tuple[str, int, bool]]:
-        """Return the items for `TurnReport.timers`, and release the results that are no longer needed."""
+        """Return the items for `TurnReport.timers`, and release the results and files that are no longer needed."""
         candidates = list(before.values())
         if turn.forgets:  # The timers that this turn has set are removed too.
             candidates += [timer for timer in turn.timers.values() if timer is not None]
@@ -491,6 +561,8 @@ class Activation:
                 continue
             member = timer_name(self.address, timer.method, timer.id)
             changes.append((member, -1, False))
+            if has_references(timer.args) and all(later.series != timer.series for later in after.values()):
+                self._release_after_commit(turn, timer_holder(timer, self._now_ms))
             if timer.awaited is not None:
                 method = f"{RELEASE_KIND} {timer.awaited.service}"
                 turn.enqueue(ActorMessage(id=timer.id, method=method, holder=HOLDER + member), timer.awaited.outbox)
@@ -618,6 +690,8 @@ class Activation:
             host.ctx.emit(RequestFailed(**fields, error=brief(info), traceback=info.traceback))
         else:
             dead_letter = self._dead_letter(message, info, cause, attempts)
+            if has_references(message.args):
+                await self._keep_files(message, dead_letter)
             turn.publish(host.config.service, dead_letter.id, dead_letter)
             fields = self._event_fields(dead_letter.id, message.method)
             host.ctx.emit(MessageDeadLettered(**fields, reason=cause, error=brief(info), traceback=info.traceback))
@@ -638,7 +712,7 @@ class Activation:
             depth=0,
         )
         return DeadLetter(
-            id=f"actor-{replay.id}",
+            id=FILES + replay.id,
             reason=cause,
             body=encode(ActorBatch(sender=replay.id, number=1, messages=Raw(json.encode([replay])))),
             error=error,
@@ -659,6 +733,7 @@ class Activation:
         if self._timer_name is not None:
             record = replace(self._record, timers=self._timers_after(turn, was_skipped=was_skipped))
             self._save(turn, record, json.encode(record))
+        self._release_message(turn)
         self._remove(body, message, turn, self._encode(message, reply))
 
     def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:

@@ -124,7 +124,8 @@ class TurnContext:
 
         Args:
             work: A `task.call(...)` or a flow.
-            on_result: The method whose first parameter receives the return value. The value is limited to 256 KiB.
+            on_result: The method whose first parameter receives the return value. The value is limited to 256 KiB,
+                not counting the content of its files.
             on_failure: The method whose first parameter receives a `TaskFailure` if the work fails permanently, expires
                 or is cancelled.
             *args: Further arguments for both methods.

@@ -22,6 +22,8 @@ from fogactors.features.actors.queries import QUERY, load, run_query
 from fogactors.features.actors.store import OUTBOX
 from fogactors.features.actors.turn import MAX_STATE_BYTES, ActorSnapshot, check_key, check_size, current_turn, running
 from fogactors.tasks.context import step_decoder
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.values import decode_value, pinned
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import MAX_DELAY_S
@@ -204,7 +206,6 @@ class Method:
             raise ConfigError(f"{cls.__name__}.{name}: the first parameter must be self: `async def {name}(self, ...)`")
 
         function = Function(MethodType(getattr(cls, name), cls), f"{cls.__name__}.{name}")
-        function.allows_files = False
         self.function = function
         self.uses = function.pop_injected(Use)
         self.is_query = hasattr(getattr(cls, name), QUERY)
@@ -215,13 +216,14 @@ class Method:
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
         try:
-            return self.arguments.encode(args, kwargs)
+            encoded = self.arguments.encode(args, kwargs)
         except ValueError as error:
             text = f"{self.function.subject}: {error}"
             options = (kwargs.keys() & {"timeout", "idempotency_key"}) - self.function.parameters.keys()
             if options:
                 text += f"; keyword arguments go to the method, so set this option with ref.options({min(options)}=...)"
             raise TaskArgumentError(text) from None
+        return pinned(encoded) if has_references(encoded) else encoded
 
     def decode_reply(self, reply: ActorReply) -> Any:
         if error := reply.error:
@@ -230,7 +232,7 @@ class Method:
 
     def decode_result(self, raw: Raw | bytes) -> Any:
         try:
-            return self.result.decode(raw)
+            return decode_value(raw, self.result.validate(), self.result.decode)
         except BAD_VALUE as error:
             text = f"{self.function.subject} has run, but its reply does not match its return type: {reason(error)}"
             raise WireError(text) from error
@@ -476,7 +478,7 @@ class ActorRef(Generic[A]):
 
         Raises:
             TaskArgumentError: The arguments do not match the method's signature.
-            MessageTooLarge: The message exceeds 256 KiB.
+            MessageTooLarge: The message exceeds 256 KiB, not counting the content of its files.
             MailboxFull: The mailbox has 10,000 messages or uses too much memory. The message was not sent.
             StoreFull: The idempotency key is new, and idempotency keys have reached their share of the store's memory.
             StoreUnavailable: Neither the store nor the broker confirmed the message. It may still be handled. If it

@@ -55,6 +55,7 @@ from fogactors.tasks.capacity import Budget
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.logs.events import REPEAT_S
+from fogactors.tasks.payloads.client import Payloads
 from fogactors.util.clock import loop_time, monotonic
 from fogactors.util.entropy import random_hex
 from fogactors.util.timings import Timings
@@ -98,6 +99,7 @@ class HostConfig:
     node: str
     types: Sequence[ActorType]
     store: Store
+    payloads: Payloads
     publish: Callable[[ActorMessage], Awaitable[None]]
     read_outcome: Callable[[str, str, str], Awaitable[tuple[str, Raw | TaskFailure | None]]]
     has_backlog: Callable[[], Awaitable[bool]]

@@ -12,6 +12,7 @@ from msgspec import Raw, json
 from fogactors.errors import ConfigError, RemoteError, UsageError
 from fogactors.features.actors.timers import ActorClock
 from fogactors.features.actors.turn import ActorRecord, ActorSnapshot, Turn, running
+from fogactors.tasks.payloads.values import decode_arguments
 from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import error_info, from_json, to_json
 from fogactors.wire.messages import ActorMessage
@@ -74,7 +75,7 @@ async def run_query(
     message.sent_ms = clock.to_ms(snapshot.now)
     turn = Turn(message.address, message, clock, record.timers)
     before = to_json(actor)
-    args, kwargs = method.arguments.decode(message.args)
+    args, kwargs = decode_arguments(method.arguments, message.args)
     token = running.set(turn)
     try:
         returned = await getattr(actor, method.name)(*args, **kwargs)

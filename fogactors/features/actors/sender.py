@@ -207,9 +207,6 @@ class Sender:
 
     async def ask(self, message: ActorMessage) -> ActorReply:
         """Send a message that has a timeout, and return its reply. See `ActorRef.ask` for the errors."""
-        return await self._ask(message)
-
-    async def _ask(self, message: ActorMessage) -> ActorReply:
         message.reply_to = self._id
         key = reply_id(message)
         call = self._post(message)

@@ -34,7 +34,7 @@ OUTGOING: Final[dict[type[Outgoing], str]] = {
 }
 FLOW_KIND: Final = "flow"
 RELEASE_KIND: Final = "release"
-"""The kind of the outbox message that releases a result after its outcome has been handled."""
+"""The kind of the outbox message that releases a result, or the files of a message, once it has been handled."""
 
 
 class ActorRecord(Struct, array_like=True, omit_defaults=True):
@@ -81,6 +81,7 @@ class Turn(Struct):
         timers: The timers to set, or `None` to cancel, by name.
         tells: The address and the body of each message to send.
         outboxes: The outbox destination of each task or flow that has a holder, by holder.
+        uploads: The holders of the files that the turn has uploaded, which are released if it fails.
         size: The total size of `tells` in bytes.
         has_assigned: Whether the method has assigned to a field.
     """
@@ -93,6 +94,7 @@ class Turn(Struct):
     timers: dict[str, ActorTimer | None] = {}
     tells: list[tuple[str, str]] = []
     outboxes: dict[str, str] = {}
+    uploads: list[str] = []
     size: int = 0
     forgets: bool = False
     has_assigned: bool = False

@@ -13,8 +13,17 @@ from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Message
 from fogactors.edge.client import UplinkStatus, read_uplink
-from fogactors.errors import BusUnavailable, CallTimeout, ConfigError, StoreFull
+from fogactors.errors import (
+    BusUnavailable,
+    CallTimeout,
+    ConfigError,
+    MailboxFull,
+    MessageTooLarge,
+    QueueFull,
+    StoreFull,
+)
 from fogactors.features import messaging
+from fogactors.features.actors.files import message_holder, reply_holder
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.service.client.base import Client
 from fogactors.service.nodes import Node, live_nodes
@@ -22,6 +31,8 @@ from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.interception import relayed
 from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.values import pinned
 from fogactors.tasks.slot import waiting
 from fogactors.wire.codec import encode
 
@@ -168,10 +179,29 @@ class DirectClient(Client):
     # -- durable actors
 
     async def tell(self, message: ActorMessage) -> None:
-        await self._sender(message.address).tell(message)
+        await self._send_with_files(self._sender(message.address).tell, message)
 
     async def ask(self, message: ActorMessage) -> ActorReply:
-        return await self._sender(message.address).ask(message)
+        reply = await self._send_with_files(self._sender(message.address).ask, message)
+        if has_references(reply.value):
+            _pins = await self.payloads.fetch(reply.value)
+            reply.value = pinned(reply.value)
+            if not message.idempotency_key:  # Otherwise, a later ask may receive the same reply.
+                await self.payloads.release(reply_holder(message, 0).name)
+        if has_references(message.args):  # No turn in this store releases a duplicate, or a site's ask.
+            await self.payloads.release(message_holder(message).name)
+        return reply
+
+    async def _send_with_files(self, send: Callable[[ActorMessage], Awaitable[R]], message: ActorMessage) -> R:
+        if not has_references(message.args):
+            return await send(message)
+        holder = message_holder(message)
+        await self.payloads.store_references(message.args, holder)
+        try:
+            return await send(message)
+        except (MailboxFull, MessageTooLarge, QueueFull):  # After any other error, the message may still be handled.
+            await self.payloads.release(holder.name)
+            raise
 
     async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
         return await self._sender(address).read(address, known, timeout_s)

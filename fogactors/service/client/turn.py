@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 from msgspec import Raw, json
 
 from fogactors.errors import UsageError
+from fogactors.features.actors.files import message_holder
 from fogactors.features.actors.turn import FLOW_KIND, MAX_MESSAGE_BYTES, ActorSnapshot, Turn, check_size
 from fogactors.service.client.deferring import DeferringClient
 from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import has_references
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ActorMessage, EventMessage, TaskMessage, TaskResult
@@ -84,6 +86,10 @@ class TurnClient(DeferringClient):
         message.sent_ms = turn.clock.latest_ms()
         body = json.encode(message)
         check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
+        if has_references(message.args):
+            holder = message_holder(message)
+            turn.uploads.append(holder.name)
+            await self._direct.payloads.store_references(message.args, holder)
         turn.tell(message.address, body)
 
     # -- operations that return a reply, and therefore take effect immediately

@@ -32,7 +32,7 @@ class _Copy(NamedTuple):
 
 
 class File:
-    """A file that is passed to or from a task, a step, an event handler or a remote function.
+    """A file that is passed to or from a task, a step, an event handler, a remote function or a durable actor.
 
     The file is streamed through the payload store, and is never loaded into memory as a whole::
 

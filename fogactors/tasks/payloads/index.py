@@ -14,6 +14,8 @@ task. The *maximum age* is `[payloads] max_age_s`.
 | `steps <task id>` | `result` | As long as the task's steps |
 | `event <event id>` | `event` | For the maximum age |
 | `call <request id>` | `task` | Until the reply has been read, or the call times out |
+| `actor-<message or timer id>` | `task` | Until a turn has removed the message or timer, or else for the maximum age |
+| `reply <message id>` | `result` | Until an actor's reply has been read, or has expired |
 | `upload <token>` | `task` | While an upload renews it |
 | `orphan <copy>` | `task` | For the maximum age, after the reaper has found a copy that the index does not list |
 

@@ -140,15 +140,17 @@ def test_path_is_not_accepted_as_a_file(service):
         inspect.call(Path("cat.jpg"))
 
 
-def test_actor_cannot_take_a_file(service):
+def test_actor_state_cannot_hold_a_file(service):
     @dataclass
     class Upload:
         photo: File
 
-    with pytest.raises(ConfigError, match="pass the file to a task"):
+    with pytest.raises(ConfigError, match="cannot hold a File"):
 
         @service.actor
         class Album(Durable):
+            latest: Upload | None = None
+
             async def add(self, upload: Upload) -> None: ...
 
 
