@@ -29,6 +29,7 @@ from fogactors.ops.topology import apply_topology
 from fogactors.runtime.config.settings import load
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.program import Program
+from fogactors.service.client.offload import open_delivery
 from fogactors.testing import eventually
 from fogactors.util.clock import utc_now
 from fogactors.wire.codec import decode, encode
@@ -50,7 +51,8 @@ async def start_site(stack: AsyncExitStack, folder: Path, token: str, tasks: int
     settings = load(None, {"FOGACTORS_URL": url, "FOGACTORS_UPLINK__TOKEN": token}, default_ok=True)
     journal = await stack.enter_async_context(Journal.open(folder, sync="normal"))
     program = await stack.enter_async_context(Program.start(settings, (), journal=journal, is_shared=True))
-    site = await stack.enter_async_context(Site.start(program, journal, ()))
+    deliver = await stack.enter_async_context(open_delivery(program.settings))
+    site = await stack.enter_async_context(Site.start(program, journal, (), deliver))
     ids = TaskIds()
     site.backlog.broker.declare(work_topology(SERVICE))
     submitted = [TaskMessage(id=ids.new(), name="save_reading", created=utc_now()) for _ in range(tasks)]

@@ -278,9 +278,11 @@ async def _report_to_center(settings: Settings, site: Site, application: Applica
 
 @asynccontextmanager
 async def _uplink(program: Program, journal: Journal, services: tuple[str, ...]) -> AsyncGenerator[Site]:
-    from fogactors.edge.site import Site  # Only an edge site needs this module.
+    # Only an edge site needs these modules.
+    from fogactors.edge.site import Site
+    from fogactors.service.client.offload import open_delivery
 
-    async with Site.start(program, journal, services) as site:
+    async with open_delivery(program.settings) as deliver, Site.start(program, journal, services, deliver) as site:
         center = parse_hosts(site.uplink.settings.bus.url)
         local = ", ".join(sorted(site.services)) or "none"
         address = ", ".join(join_address(*host) for host in center.hosts)

@@ -1,7 +1,8 @@
 """Receive the center's tasks for this site, report their outcomes, and fetch the results that local programs await.
 
 A task from the center is called a *command*. It is saved in the site's own queue, and runs like a local task. The
-journal lists each command until the center has confirmed its outcome, and its result is held until then.
+journal lists each command until the center has confirmed its outcome, and its result is held until then. A command
+can also wrap a message from an offloaded task; see `fogactors.edge.offload.messages`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Message
+from fogactors.edge.offload.messages import Deliver, ReturnedMessage
 from fogactors.edge.protocol import (
     MAX_COMMANDS,
     MAX_WATCHED,
@@ -51,7 +53,10 @@ from fogactors.runtime.connect import Clients, create_submitter, routes_of
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.executor.crashes import start_of
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.placement import Placement
+from fogactors.tasks.routes import has_site_messages
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
@@ -71,6 +76,8 @@ AWAITED_S: Final = 600.0
 HOLD_S: Final = 400 * 86_400
 TRANSFERS: Final = 8
 """The maximum number of concurrent transfers of results, for each priority."""
+DELIVER_S: Final = 30.0
+"""The timeout in seconds for sending the message of an offloaded task, once its payloads are stored."""
 MAX_STATUSES: Final = 20
 _COMMANDS: Final = "commands"
 _RECEIVE: Final = "receive tasks and results"
@@ -99,7 +106,9 @@ class SiteInbox:
         result_ttl_of: A function that returns the TTL for a task's result in seconds, or `None` for the default.
     """
 
-    def __init__(self, uplink: Uplink, journal: Journal, local: Clients, bus: Bus, services: Collection[str]) -> None:
+    def __init__(
+        self, uplink: Uplink, journal: Journal, local: Clients, bus: Bus, services: Collection[str], deliver: Deliver
+    ) -> None:
         self.errors: dict[str, FogError] = {}
         self.result_ttl_of: Callable[[str], float | None] = lambda _: None
         self._uplink = uplink
@@ -108,6 +117,7 @@ class SiteInbox:
         self._settings = local.settings
         self._store = local.store
         self._bus = bus
+        self._deliver = deliver
         self._submitter = cache(partial(create_submitter, local.settings, bus, local.store))
         self._tracker = Tracker(bus, local.store, CLIENT_HOOKS, result_ttl_s=local.settings.store.result_ttl_s)
         entries = journal.entries.get(_COMMANDS, {})
@@ -210,7 +220,9 @@ class SiteInbox:
         """Return a poll with the changes since the previous one, and clear those changes."""
         services = self._services if len(self._commands) < MAX_COMMANDS else []
         receiving = [key for commands in self._receiving.values() for key in commands] + self._unsynced
-        poll = Poll(number, self._new_results, self._new_tickets, services, receiving, self._saved_keys)
+        poll = Poll(
+            number, self._new_results, self._new_tickets, services, receiving, self._saved_keys, accepts_messages=True
+        )
         self._new_results = []
         self._new_tickets = []
         self._saved_keys = []
@@ -342,7 +354,7 @@ class SiteInbox:
             if oversized is not None:
                 raise oversized
             if not await self._has_result(ticket):
-                await self._submitter(command.service).resubmit(Message(encode(task)))
+                await self._start(command, task, shift)
         except FogError as error:
             if not is_permanent(error):
                 raise
@@ -351,16 +363,36 @@ class SiteInbox:
         if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
             self._save(saved)
 
+    async def _start(self, command: SiteCommand, task: TaskMessage, shift: timedelta) -> None:
+        """Queue a command, or send the message that it wraps."""
+        if not has_site_messages(command.queue):
+            await self._submitter(command.service).resubmit(Message(encode(task)))
+            return
+        message = decode(inflate(task.args), ReturnedMessage)
+        if message.task is not None:
+            self._convert_times(message.task, shift)
+        await self._uplink.payloads.store_references(task.args, Holder(task.id))
+
+        # If a lost connection interrupted these steps, the message would be sent again after the reconnect.
+        with anyio.move_on_after(DELIVER_S, shield=True):
+            await self._deliver(message)
+            await self._store.record(self._result(command.ticket))
+            return
+        raise StoreUnavailable(f"the message of an offloaded task was not stored within {DELIVER_S:g} s")
+
     def _localize(self, task: TaskMessage, shift: timedelta) -> None:
         """Convert a central task to the site's clock and queues."""
+        self._convert_times(task, shift)
+        task.tier = Placement.parse(task.tier).size
+        task.must_register = True
+
+    def _convert_times(self, task: TaskMessage, shift: timedelta) -> None:
         task.created += shift
         if task.not_before is not None:
             task.not_before += shift
         if task.deadline is not None:
             task.deadline += shift
         task.clock_offset = self._store.clock.offset
-        task.tier = Placement.parse(task.tier).size
-        task.must_register = True
 
     async def _download_arguments(self, command: SiteCommand, body: bytes, rank: int) -> MessageTooLarge | None:
         """Download a command's payloads. Return an error if they are too large for the site's disk."""
@@ -452,12 +484,14 @@ class SiteInbox:
         return result is not None and result.generation >= ticket.generation
 
     def _failure(self, ticket: Ticket, error: FogError) -> TaskResult:
+        return replace(self._result(ticket), state="failed", error=error_info(error))
+
+    def _result(self, ticket: Ticket) -> TaskResult:
         return TaskResult(
             task_id=ticket.task_id,
             name=ticket.name,
-            state="failed",
+            state="succeeded",
             generation=ticket.generation,
-            error=error_info(error),
             worker=self._uplink.name,
             finished=self._store.clock.now(),
         )

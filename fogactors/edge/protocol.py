@@ -204,6 +204,7 @@ class Poll(SiteRequest, frozen=True):
         services: The services whose tasks the site accepts.
         receiving: The keys of the commands that the site has received but not yet saved.
         saved: The keys of the commands that it has saved, and that the gateway can therefore acknowledge.
+        accepts_messages: Whether the site can deliver the messages of its offloaded tasks. Version 0.3 cannot.
     """
 
     number: Count
@@ -212,6 +213,7 @@ class Poll(SiteRequest, frozen=True):
     services: list[str]
     receiving: list[str]
     saved: list[str]
+    accepts_messages: bool = False
 
 
 class SiteCommand(Struct, frozen=True, array_like=True):

@@ -24,6 +24,7 @@ from fogactors.edge.backlog import Backlog, Expired
 from fogactors.edge.client import UplinkStatus
 from fogactors.edge.forwarder import Forwarder
 from fogactors.edge.inbox import SiteInbox
+from fogactors.edge.offload.messages import Deliver
 from fogactors.edge.offload.offloader import Offloader
 from fogactors.edge.protocol import Beat, Welcome
 from fogactors.edge.relay import Relay
@@ -87,7 +88,9 @@ class UplinkHealthy(Struct, frozen=True):
 class Site:
     """The uplink of a running `fogactors up`. Create one with `Site.start`."""
 
-    def __init__(self, program: Program, journal: Journal, bus: Bus, services: Collection[str]) -> None:
+    def __init__(
+        self, program: Program, journal: Journal, bus: Bus, services: Collection[str], deliver: Deliver
+    ) -> None:
         settings = program.settings
         clients = program.clients
         self.program = program
@@ -96,25 +99,28 @@ class Site:
         payloads = Payloads(clients.store, settings.payloads, settings.timings)
         self.uplink = Uplink(center_settings(settings), journal, payloads)
         self.sender = UplinkSender(self.backlog, clients, self.uplink, program.system.events)
-        self.inbox = SiteInbox(self.uplink, journal, clients, bus, services)
+        self.inbox = SiteInbox(self.uplink, journal, clients, bus, services, deliver)
         self.offloader = Offloader(self.backlog, self.uplink, self.sender, self.inbox, clients)
         self.forwarder: Forwarder | None = None
         self.started_at = loop_time()
 
     @classmethod
     @asynccontextmanager
-    async def start(cls, program: Program, journal: Journal, services: Collection[str]) -> AsyncGenerator[Site]:
+    async def start(
+        cls, program: Program, journal: Journal, services: Collection[str], deliver: Deliver
+    ) -> AsyncGenerator[Site]:
         """Exchange messages with the center until the `with` block exits. This method does not wait for a connection.
 
         Args:
             program: The program that runs the site's embedded broker and store. Its workers must not have started.
             journal: The broker's journal.
             services: The names of the services that the workers run.
+            deliver: The function that sends the messages of offloaded tasks.
         """
         settings = program.settings
         root = program.system.ref(ROOT)
         bus = await program.clients.open_bus()
-        site = cls(program, journal, bus, {*services, *settings.uplink.local})
+        site = cls(program, journal, bus, {*services, *settings.uplink.local}, deliver)
         site._save_name(journal)
         await site.inbox.count_restart()
 

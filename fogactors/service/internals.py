@@ -18,6 +18,7 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import sending
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.resources import Resource, Use
+from fogactors.tasks.slot import offloadable_task
 from fogactors.tasks.task import Registry, TaskCall, TaskDef, Work, call_of
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function
@@ -146,6 +147,11 @@ class ServiceInternals:
             from fogactors.service.client.turn import TurnClient
 
             return self.connection.run(lambda direct: operation(TurnClient(direct, turn)))
+        offloadable = offloadable_task()
+        if offloadable is not None:
+            from fogactors.service.client.offload import use_offloadable
+
+            return use_offloadable(self, offloadable, operation)
         return self.connection.run(operation, creates_work)
 
     def send(self, operation: Callable[[Client], Awaitable[T]]) -> Awaitable[T]:

@@ -19,6 +19,8 @@ from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.tiers import Amount, Tiers
 
 LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+SITE_MESSAGES: Final = "site-messages"
+"""The size in the placement of the messages that offloaded tasks send to their site. No worker has this size."""
 _SIZE_CLASS: Final = re.compile(r"(?=\d)(?:(\d{1,16}(?:\.\d{1,6})?)cpu)?-?(?:(\d{1,16})mb)?")
 
 
@@ -91,6 +93,8 @@ def place(tiers: Tiers, wanted: str | None, cpu: float | None, memory_mb: float 
         check_label(label)
         if not is_service:
             raise TaskDefinitionError(f"on={label!r} requires a named service; define the task with @service.task")
+        if size == SITE_MESSAGES:
+            return str(Placement(size, label))
     if is_service:
         size_class = _size_class(tiers.largest.size, cpu or 0, memory_mb or 0)
         if size_class and size in ("", size_class):

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from fogactors.tasks.placement import LABEL, Placement
+from fogactors.tasks.placement import LABEL, SITE_MESSAGES, Placement
 from fogactors.wire.messages import PRIORITIES, Priority
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX, Topology, due_queue, task_key, task_queue
 from fogactors.wire.work import work_delay_queue, work_queue, work_topology
@@ -77,7 +77,7 @@ class TaskRoutes(Struct, frozen=True):
         """Return whether a placement is valid and specifies a size class or a label. The placement may be untrusted."""
         if not self.service or (placement.label and not LABEL.fullmatch(placement.label)):
             return False
-        if placement.size in self.tiers:
+        if placement.size in (*self.tiers, SITE_MESSAGES):
             return bool(placement.label)
         return placement.least is not None
 
@@ -123,3 +123,8 @@ def placement_of(queue: str, tiers: tuple[str, ...]) -> tuple[str, Placement] | 
     if not TaskRoutes(tiers, service=service).is_on_demand(placement):
         return None
     return service, placement
+
+
+def has_site_messages(queue: str) -> bool:
+    """Return whether a queue holds the messages that offloaded tasks send to a site."""
+    return f".{SITE_MESSAGES}@" in queue

@@ -51,7 +51,7 @@ class TaskSlot:
         is_over: Whether the task has finished. Background work that outlives the task has no slot to release.
     """
 
-    __slots__ = ("_abandon", "_held", "_leave", "_loop", "_take", "_waits", "directory", "is_over")
+    __slots__ = ("_abandon", "_leave", "_loop", "_take", "_waits", "directory", "held", "is_over")
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class TaskSlot:
         abandon: Callable[[HeldTask, TaskSlot], Callable[[], None]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self._held = held
+        self.held = held
         self._leave = leave
         self._take = take
         self._abandon = abandon
@@ -99,37 +99,50 @@ class TaskSlot:
         """
         if self.is_over or asyncio.get_running_loop() is not self._loop:
             return lambda: None
-        return self._abandon(self._held, self)
+        return self._abandon(self.held, self)
 
     def track(self, handle: Handle[Any]) -> None:
         """Record that the task has created a handle, so that the executor keeps the handle's result available."""
         if not self.is_over:
-            held = self._held
+            held = self.held
             if held.handles is None:
                 held.handles = deque()
             held.handles.append((self._loop.time(), ref(handle)))
 
     def write(self, text: str) -> None:
         """Add text to the output of the attempt. Any thread may call this method."""
-        output = self._held.output or Tail()
-        self._held.output = output
+        output = self.held.output or Tail()
+        self.held.output = output
         output.write(text)
 
     def _enter_wait(self) -> None:
         self._waits += 1
         if self._waits == 1 and not self.is_over:
-            self._leave(self._held)
+            self._leave(self.held)
 
     def _exit_wait(self) -> anyio.Event | None:
         self._waits -= 1
         if self._waits or self.is_over:
             return None
-        return self._take(self._held)
+        return self._take(self.held)
 
     async def _reacquire(self) -> None:
         ready = self._exit_wait()
         if ready is not None:
             await ready.wait()
+
+
+def offloadable_task() -> HeldTask | None:
+    """Return the current task if it has `offload=True`, whether or not this run has been offloaded."""
+    slot = current.get()
+    if slot is None:
+        return None
+    held = slot.held
+    settings = held.definition.settings
+    is_declared = settings.offload and settings.on is None
+    if is_declared or held.task.offload or held.task.offload_ticket:
+        return held
+    return None
 
 
 def output_sink() -> Sink | None:

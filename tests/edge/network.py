@@ -28,6 +28,7 @@ from fogactors.runtime.config.tables import BusSettings, NodeSettings, StoreSett
 from fogactors.runtime.connect import Clients, connect, routes_of
 from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.program import Program
+from fogactors.service.client.offload import open_delivery
 from fogactors.service.worker import serve
 from fogactors.testing import EventRecorder
 from fogactors.util.role_config import HeartbeatConfig
@@ -107,7 +108,11 @@ class Network:
         ):
             self.recorder = EventRecorder(program.system.events)
             self.hub.url = self.hub.store = url_of(port)
-            async with Site.start(program, journal, ("cams",)) as self.site, self.hub:
+            async with (
+                open_delivery(program.settings) as deliver,
+                Site.start(program, journal, ("cams",), deliver) as self.site,
+                self.hub,
+            ):
                 if not self.proxy.refusing:
                     await self.connect()
                 yield self.site

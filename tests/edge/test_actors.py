@@ -138,3 +138,11 @@ async def test_uplink_does_not_forward_messages_for_local_actors(tmp_path):
                 await (await net.echo.submit("forwarded")).result(timeout=30)
                 depths = embedded_broker(site.program.settings.bus.url).depths()
                 assert depths[actor_queue("cams")].consumers == 1
+
+
+async def test_site_cannot_list_central_actors(tmp_path):
+    async with Network.open(tmp_path) as net:
+        counter = define_counter(net.hub)
+        async with net.running_site():
+            with raises(UsageError, "submit a central task"):
+                await net.hub.actor_keys(counter)

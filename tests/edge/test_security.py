@@ -27,7 +27,7 @@ from fogactors.edge.protocol import (
     UploadRequest,
 )
 from fogactors.embedded.store.registry import embedded_store
-from fogactors.errors import AccessRefused, MessageTooLarge, PayloadLost, StoreRejected
+from fogactors.errors import AccessRefused, FogError, MessageTooLarge, PayloadLost, StoreRejected
 from fogactors.features.flows.define import Plan
 from fogactors.features.flows.model import FlowNode
 from fogactors.features.flows.returned import draft_nodes
@@ -209,6 +209,9 @@ async def test_site_cannot_access_foreign_payloads(tmp_path):
             with pytest.raises(PayloadLost):
                 await send(request)
         assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors[0][1] == Mentions("does not have")
+        ask = ActorMessage(id="1", address="hub/Album/a", method="add", args=args)
+        with raises(FogError, "does not have"):
+            await send(operations.CallRequest("ask", encode(ask), 1))
 
 
 @pytest.mark.parametrize(

@@ -57,6 +57,7 @@ STRUCTS = {
     "edge_forwarded": "edge.protocol:Forwarded",
     "edge_quote": "edge.protocol:Quote",
     "edge_mail": "edge.protocol:Mail",
+    "edge_returned_message": "edge.offload.messages:ReturnedMessage",
     "cancellation": "tasks.client.tracker:Cancellation",
     "task_status": "tasks.client.tracker:TaskStatus",
     "flow_state": "features.flows.model:FlowState",

@@ -26,6 +26,7 @@ from fogactors.embedded.journal.files import open_database
 from fogactors.runtime.config.settings import load
 from fogactors.runtime.config.token import encode_token
 from fogactors.runtime.program import Program
+from fogactors.service.client.offload import open_delivery
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
 from fogactors.tasks.payloads.cache import CACHE_DIR
@@ -127,6 +128,7 @@ async def site(root: Path, sync: bool = False) -> AsyncGenerator[SimpleNamespace
     with patch("fogactors.edge.uplink.AmqpBus", uplink):
         async with (
             _up(root / SITE, SITE_URL, env, sync) as (program, journal),
-            Site.start(program, journal, ["cams"]) as running,
+            open_delivery(program.settings) as deliver,
+            Site.start(program, journal, ["cams"], deliver) as running,
         ):
             yield SimpleNamespace(program=program, journal=journal, status=running.status)

@@ -13,7 +13,7 @@ import anyio
 import psutil
 import pytest
 
-from fogactors import Context, Event, Service, SoftTimeLimitExceeded, TaskFailed, chain, gather, use
+from fogactors import Context, Event, RemoteError, Service, SoftTimeLimitExceeded, TaskFailed, chain, gather, use
 from fogactors.errors import FogError, PartiallySubmitted, TaskDefinitionError
 from fogactors.tasks.events import TaskRequeued
 from fogactors.testing import eventually
@@ -215,6 +215,35 @@ async def test_errors_keep_their_class_in_child_process():
     async with lab.testing():
         seen = await (await misuse.submit()).result(timeout=30)
     assert seen == ["NoTierFits", "1 before NoTierFits", "ResultTimeout", "UsageError"]
+
+
+@lab.rpc
+async def invert(number: int) -> float:
+    return 1 / number
+
+
+@lab.task(process=True)
+def call_invert() -> tuple[str, str | None]:
+    with pytest.raises(RemoteError) as raised:
+        lab.blocking.call(invert, 0)
+    return raised.value.type, raised.value.detail
+
+
+async def test_remote_error_keeps_its_details_in_child_process():
+    async with lab.testing():
+        assert await (await call_invert.submit()).result(timeout=30) == ("ZeroDivisionError", "division by zero")
+
+
+@lab.task(process=True)
+def submit_duplicate() -> None:
+    lab.blocking.submit(double.options(id="second", idempotency_key="key"), 2)
+
+
+async def test_custom_id_of_a_duplicate_from_child_process_has_a_result():
+    async with lab.testing():
+        await double.options(idempotency_key="key").submit(1)
+        await (await submit_duplicate.submit()).result(timeout=30)
+        assert await lab.handle("second").result(timeout=10) == 2
 
 
 @lab.task

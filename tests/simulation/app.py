@@ -7,9 +7,22 @@ a task and to an actor's method, and changes the type of an event.
 import asyncio
 import zlib
 from collections.abc import Collection
+from contextlib import suppress
 from types import SimpleNamespace
 
-from fogactors import Context, Durable, Event, File, FlowFailure, RetryPolicy, Service, TaskFailure, chain, query
+from fogactors import (
+    Context,
+    Durable,
+    Event,
+    File,
+    FlowFailure,
+    FogError,
+    RetryPolicy,
+    Service,
+    TaskFailure,
+    chain,
+    query,
+)
 from tests.simulation.history import History
 from tests.simulation.world import CLOCK_UNIT_S, START, since_start_s
 
@@ -89,11 +102,19 @@ def _add_site(app: SimpleNamespace, history: History, urls: dict[str, str]) -> N
                 run.notes["result"] = await handle.outcome(800)
             return run.number
 
+    @app.cams.task(name="analyzed")
+    async def analyzed(job: str, number: int) -> None:
+        with history.running("analyzed", job) as run:
+            run.notes["number"] = number
+
     @app.cams.task(name="analyze", offload=True, cpu=0.5)
     async def analyze(job: str, content: bytes, seconds: float, ctx: Context = Context()) -> int:
         with history.running("analyze", job) as run:
             run.notes["id"] = ctx.id.removesuffix(f"@{SITE}")
             await asyncio.sleep(seconds)
+            with suppress(FogError):
+                await analyzed.submit(job, run.number)
+                run.notes["has_reported"] = True
             return run.number + 1000 * zlib.crc32(content)
 
     @app.cams.task(name="burst", on=SITE, time_limit=900)
@@ -267,6 +288,11 @@ def _add_actors(app: SimpleNamespace, history: History, version: int) -> None:
                 self.entries.append(job)
                 await asyncio.sleep(seconds)
                 return len(self.entries)
+
+        async def add_from_file(self, job: str, source: File, seconds: float) -> None:
+            """Add the file's content, which equals `job`. The argument `job` identifies any dead letter."""
+            with source.open() as stream:
+                await self.add(stream.read().decode(), seconds)
 
         async def pay(self, job: str, seconds: float, payee: str) -> None:
             with history.running("pay", job):

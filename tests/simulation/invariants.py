@@ -68,6 +68,7 @@ class Guarantee(StrEnum):
     SITE_ORIGIN = "The center knows the verified origin of each message from a site"
     ONE_OWNER = "A task that may have left the site never runs there afterward."
     OFFLOADED = "A task with `offload=True` has one outcome, and runs twice only after a crash or a lost confirm."
+    RETURNED = "An offloaded task's messages go where they would have gone from its site."
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
     NO_INTERNAL_ERROR = "No fault causes an internal error"
 

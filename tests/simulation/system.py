@@ -29,6 +29,7 @@ from fogactors.runtime.config.token import encode_token
 from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program
+from fogactors.service.client.offload import open_delivery
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
 from fogactors.store.sites import Enrollment
@@ -258,7 +259,8 @@ class Role:
         journal = open_journal(str(directory))
         async with (
             Program.start(settings, ("dlq-reaper",), events=events, journal=journal, is_shared=True) as program,
-            Site.start(program, journal, ["cams"]) as site,
+            open_delivery(program.settings) as deliver,
+            Site.start(program, journal, ["cams"], deliver) as site,
             hosting(settings, [cams], None),
             serve(cams, program, None),
         ):

@@ -558,6 +558,14 @@ class Tell(Operation):
             self.require(not ahead, Guarantee.MESSAGE_ORDER, f"it was overtaken by {ahead}")
 
 
+class TellWithFile(Tell):
+    """A message whose entry is in a file, which must last until the turn has committed."""
+
+    async def send(self, ref: Any) -> None:
+        source = File.from_bytes(self.job.encode(), "entry.txt")
+        await ref.tell(self.app.Account.add_from_file, self.job, source, self.seconds)
+
+
 class Payment(Tell):
     """A turn that changes its state, sends a message to another actor, and submits a task."""
 
@@ -790,6 +798,7 @@ class SiteBurst(Operation):
         exits = sum(each > self.started for each in (*self.system.site_exits, *self.system.worker_exits))
         had_fault = bool(self.system.plan.faults)
         self.require(not state.take_dead_letters(self.job) or exits, Guarantee.OFFLOADED, "it has a dead letter")
+        self._verify_reports()
         for notes in (each.notes for each in self.runs("burst")):
             for task_id in notes["ids"]:
                 runs = [each for each in self.runs("analyze") if each.notes["id"] == task_id]
@@ -806,6 +815,16 @@ class SiteBurst(Operation):
                 elif task_id not in notes["cancelled"] and exits < CRASHES - 1:
                     self.require(values and result is None, Guarantee.OFFLOADED, f"{task_id} was lost: {result}")
 
+    def _verify_reports(self) -> None:
+        """Check that the task that each run has submitted ran at the site, even if that run was offloaded."""
+        reports = self.runs("analyzed")
+        for report in reports:
+            self.require(report.process.node == SITE, Guarantee.RETURNED, f"{report} ran at the center")
+        reported = {report.notes["number"] for report in reports}
+        for run in self.runs("analyze"):
+            is_lost = run.notes.get("has_reported") and run.number not in reported
+            self.require(not is_lost, Guarantee.RETURNED, f"the task that {run} submitted was lost")
+
 
 FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "tasks": (PlainTask, CollectedTask, DelayedTask, TaskWithDeadline),
@@ -818,7 +837,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "cancellation": (CancelledTask, CancelledTask, CancelledFlow),
     "events": (PublishedEvent,),
     "calls": (Call,),
-    "actors": (Tell, Tell, Payment, Ask),
+    "actors": (Tell, TellWithFile, Payment, Ask),
     "timers": (Timer, TimerAmongMessages),
     "outcomes": (AwaitedOutcome,),
     "submissions": (Submissions,),

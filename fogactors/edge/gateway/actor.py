@@ -115,7 +115,7 @@ def tree(program: Program) -> SupervisorSpec:
             return False
         service, placement = placed
         session = state.sessions.get(placement.label)
-        if session is None or service not in session.peer.enrollment.runs:
+        if session is None or not session.deliveries.is_granted(service, placement):
             return False
         await bus.declare(routes_of(settings, service).topology_of(str(placement)))
         session.deliveries.search_queues()

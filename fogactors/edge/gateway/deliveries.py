@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import math
 from contextlib import suppress
 from datetime import timedelta
@@ -19,12 +20,14 @@ from fogactors.edge.gateway.peer import SitePeer
 from fogactors.edge.protocol import (
     MAX_REMOTE_SPAN,
     MAX_WATCHED,
+    NORMAL_RANK,
     POLL_S,
     Mail,
     OutcomeRequest,
     Poll,
     SiteCommand,
     Ticket,
+    rank_of,
 )
 from fogactors.edge.results import final_result, store_value, undeliverable
 from fogactors.errors import (
@@ -50,8 +53,8 @@ from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.executor.admission import early_by, now_of
 from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.payloads.retries import PERMANENT
-from fogactors.tasks.placement import Placement
-from fogactors.tasks.routes import TaskRoutes
+from fogactors.tasks.placement import SITE_MESSAGES, Placement
+from fogactors.tasks.routes import TaskRoutes, has_site_messages
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
@@ -68,6 +71,8 @@ MAX_CHECK_S: Final = 1.0
 """The range of intervals at which a poll checks for results, in seconds. The interval grows while idle."""
 QUEUES_S: Final = 30.0
 """The interval at which a poll checks for new queues, in case it has missed their announcement, in seconds."""
+STALLED_S: Final = 30.0
+"""The time in seconds after which a message that the site has not saved stops delaying the results of other tasks."""
 MAX_NOTE_LENGTH: Final = 1000
 _PRIORITY_ORDER: Final = ("high", "normal", "low")
 
@@ -80,6 +85,16 @@ class _Held(NamedTuple):
     delivery: Delivery
     task: TaskMessage
     since: float
+
+
+class _Wanted(NamedTuple):
+    """The services whose tasks a site receives, and those whose offloaded tasks' messages it receives."""
+
+    tasks: list[str]
+    messages: list[str]
+
+    def includes(self, service: str, placement: Placement) -> bool:
+        return service in (self.messages if placement.size == SITE_MESSAGES else self.tasks)
 
 
 class Deliveries:
@@ -102,7 +117,7 @@ class Deliveries:
         self._changed = asyncio.Event()
         self._consumers: dict[str, Consumer] = {}
         self._declarations: dict[Topology, Declaration] = {}
-        self._services: list[str] = []
+        self._wanted = _Wanted([], [])
         self._searched_at = -math.inf
         self._held: list[_Held] = []
         self._invalid: list[Delivery] = []
@@ -110,6 +125,11 @@ class Deliveries:
     @property
     def has_poll(self) -> bool:
         return self._latest is not None
+
+    def is_granted(self, service: str, placement: Placement) -> bool:
+        """Return whether the site may receive the tasks of a placement that has its name as the label."""
+        enrollment = self._peer.enrollment
+        return _Wanted(list(enrollment.runs), list(enrollment.submits)).includes(service, placement)
 
     def search_queues(self) -> None:
         """Trigger a check for new queues in the current poll."""
@@ -158,7 +178,10 @@ class Deliveries:
 
     async def _collect(self, request: Poll) -> Mail:
         """Return everything that is ready for delivery to the site."""
-        await self._consume([service for service in request.services if service in self._peer.enrollment.runs])
+        enrollment = self._peer.enrollment
+        runs = [service for service in request.services if service in enrollment.runs]
+        offloads = [service for service in request.services if service in enrollment.submits]
+        await self._consume(_Wanted(tasks=runs, messages=offloads if request.accepts_messages else []))
         commands = await self._commands(request.receiving)
         results = await self._results()
         cancelled = await self._take_cancelled_ids()
@@ -234,6 +257,7 @@ class Deliveries:
         finished = await self._store.finished(list(self.awaited))
         expired = await self._store.expired(sorted(self._unchecked))
         self._unchecked = set(finished + expired)
+        has_queued_messages = bool(finished) and await self._has_queued_messages()
 
         results: dict[str, Parcel | None] = {}
         for task_id in dict.fromkeys(finished + expired + sorted(flows)):
@@ -242,7 +266,7 @@ class Deliveries:
                 continue
             try:
                 result = await final_result(self._store, self._center.tracker, task_id)
-                if result is None:
+                if result is None or self._may_overtake_messages(result, has_queued_messages):
                     continue
                 parcel = await self._pack_result(replace(result, task_id=local_id, result_ttl=None))
                 if parcel is None:
@@ -254,6 +278,25 @@ class Deliveries:
         for local_id in results:
             self.awaited.pop(scoped(local_id, self._peer.name), None)
         return results
+
+    async def _has_queued_messages(self) -> bool:
+        """Return whether the broker has messages of offloaded tasks that it has not delivered to this gateway yet."""
+        for queue in list(self._consumers):
+            if has_site_messages(queue) and rank_of(queue) == NORMAL_RANK:
+                info = await self._center.bus.inspect(queue)
+                if info.ready:
+                    return True
+        return False
+
+    def _may_overtake_messages(self, result: TaskResult, has_queued_messages: bool) -> bool:
+        """Return whether a result must wait, because the site may lack a message that its task has sent."""
+        unsaved = [held for held in self._held if has_site_messages(held.delivery.queue)]
+        if any(held.task.causation_id == result.task_id for held in unsaved):
+            return True
+        if not has_queued_messages or not unsaved:
+            return has_queued_messages
+        oldest = unsaved[0]
+        return oldest.task.created <= result.finished and loop_time() < oldest.since + STALLED_S
 
     async def _pack_result(self, result: TaskResult) -> Parcel | None:
         try:
@@ -289,33 +332,33 @@ class Deliveries:
 
     # -- commands
 
-    async def _consume(self, services: list[str]) -> None:
+    async def _consume(self, wanted: _Wanted) -> None:
         """Consume the queues of the tasks that are addressed to this site."""
         settings = self._center.settings
         now = loop_time()
         # A download can take longer than the broker's consumer timeout. It continues after the requeue.
         is_overdue = bool(self._held) and now > self._held[0].since + settings.bus.consumer_timeout_s / 2
-        if services != self._services or is_overdue:
+        if wanted != self._wanted or is_overdue:
             await self._release()
         while self._invalid:
             await self._invalid.pop().reject()  # The broker dead-letters it.
         if now < self._searched_at + QUEUES_S:
             return
 
-        is_first = not self._services
+        is_first = wanted != self._wanted
         self._searched_at = now
-        self._services = services
-        for service in services:
+        self._wanted = wanted
+        for service in sorted({*wanted.tasks, *wanted.messages}):
             routes = routes_of(settings, service)
             placements: set[str] = set()
             if is_first:  # Also try the tiers, in case the store has lost its list.
-                placements = {str(Placement(tier, self._peer.name)) for tier in routes.tiers}
+                placements = {str(Placement(size, self._peer.name)) for size in (*routes.tiers, SITE_MESSAGES)}
             placements |= await self._store.members(placements_key(service))
-            for placement in sorted(placements):
-                if Placement.parse(placement).label != self._peer.name:
+            for placement in map(Placement.parse, sorted(placements)):
+                if placement.label != self._peer.name or not wanted.includes(service, placement):
                     continue
                 with suppress(QueueMissing):
-                    await self._serve(routes, placement)
+                    await self._serve(routes, str(placement))
 
     async def _serve(self, routes: TaskRoutes, placement: str) -> None:
         """Consume a placement's queues if they exist, and restore them if they are deleted later."""
@@ -350,7 +393,7 @@ class Deliveries:
     async def _release(self) -> None:
         consumers = self._consumers
         self._consumers = {}
-        self._services = []
+        self._wanted = _Wanted([], [])
         self._searched_at = -math.inf
         with suppress(BusError):
             for consumer in consumers.values():
@@ -408,6 +451,10 @@ class Deliveries:
         if task.site:  # The task was queued before this site was enrolled.
             error = error_info(AccessRefused(f"site {task.site} may not send a task to site {self._peer.name}"))
             return await self._record(replace(self._result_of(task), state="failed", error=error))
+        if has_site_messages(held.delivery.queue):
+            ticket = task.offload_ticket or ""
+            if not hmac.compare_digest(ticket.encode(), self._peer.offload_ticket.encode()):
+                raise ValueError(f"the message was not sent by a task that site {self._peer.name} has offloaded")
         if await store.has_cancelled([(task.id, task.generation)]):
             return await self._record(self._result_of(task))
 
@@ -433,6 +480,7 @@ class Deliveries:
         task.reply_to = None
         task.result_channel = None
         task.result_ttl = None
+        task.offload_ticket = None
         return task
 
     async def _acknowledge(self, held: _Held) -> None:

@@ -182,6 +182,11 @@ class SitePeer:
     def is_signed(self, ticket: Ticket) -> bool:
         return hmac.compare_digest(ticket.signature, self._signature(ticket))
 
+    @property
+    def offload_ticket(self) -> str:
+        """The secret with which an offloaded task sends messages to this site."""
+        return hmac.digest(self.enrollment.key.encode(), b"offload", "sha256")[:SIGNATURE_BYTES].hex()
+
     def _signature(self, ticket: Ticket) -> bytes:
         *signed_fields, _ = astuple(ticket)
         return hmac.digest(self.enrollment.key.encode(), msgpack.encode(signed_fields), "sha256")[:SIGNATURE_BYTES]

@@ -191,7 +191,7 @@ class SiteSubmissions:
             return  # Each task is rejected separately, so that it becomes a dead letter at the site.
         await self._center.submitter(service).components.prepare(str(placement))
 
-    async def _read_task(self, queue: str, item: Item, body: bytes) -> _SubmitStep:
+    async def _read_task(self, queue: str, item: Item, body: bytes, offload_ticket: str | None = None) -> _SubmitStep:
         task = decode(body, TaskMessage, item.content_type)
         clock = self._store.clock
         label = queue.partition("@")[2].partition(".")[0]
@@ -203,6 +203,7 @@ class SiteSubmissions:
         self._restrict(task)
         task.id = scoped(task.id, self._peer.name)
         task.origin = queue
+        task.offload_ticket = offload_ticket
         task.clock_offset = clock.offset
         _shift(task, item, "created", "not_before", "deadline")
         if task.wait_s:  # Time spent in the backlog counts toward the delay.
@@ -248,6 +249,7 @@ class SiteSubmissions:
         task.flow_generation = 0
         task.must_register = False
         task.result_channel = None
+        task.offload_ticket = None
         # A result must last until the gateway notices that the site is offline, and holds the result.
         if (task.result_ttl or settings.store.result_ttl_s) < 2 * self._peer.ttl_s:
             task.result_ttl = 2 * self._peer.ttl_s
@@ -336,7 +338,7 @@ class SiteSubmissions:
                 return Quote(refusal="the center had the result of an earlier task with its ID")
             if not item.is_resent and await center.lacks_task(service, task.name):
                 return Quote(refusal="the center's workers had no task with its name")
-            step = await self._read_task(queue, item, body)
+            step = await self._read_task(queue, item, body, self._peer.offload_ticket)
         except (FogError, OverflowError, *BAD_VALUE) as error:
             if item.is_resent:
                 raise

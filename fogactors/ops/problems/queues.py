@@ -15,7 +15,7 @@ from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import MIB, SystemStatus
 from fogactors.ops.topology import DeletedTopology
 from fogactors.store.damage import Damage
-from fogactors.tasks.placement import Placement
+from fogactors.tasks.placement import SITE_MESSAGES, Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.util.text import listed
@@ -92,6 +92,16 @@ def check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     sites |= {node.name for node in snapshot.nodes or () if node.uplink and condition_of(node) != "up"}
 
     for (service, placement), count in waiting.items():
+        if placement.size == SITE_MESSAGES:
+            yield Problem(
+                "no_eligible_worker",
+                f"{count_of(count, 'message')} from offloaded tasks of {service} {is_or_are(count)} waiting for the "
+                f"site {placement.label}",
+                "The messages stay queued until the site connects. It needs fogactors 0.4 or later, and the grant "
+                "`--submits` for this service.",
+                f"run `fogactors status` on {placement.label}",
+            )
+            continue
         if placement.label in sites:  # Starting a worker with this label would run the tasks on the wrong machine.
             yield Problem(
                 "no_eligible_worker",

@@ -55,7 +55,7 @@ from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Resubmitted, Retry, Skip, next_delay, unwrap_step_outage
-from fogactors.tasks.slot import TaskSlot
+from fogactors.tasks.slot import TaskSlot, offloadable_task
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.util.stacks import coroutine_stack
@@ -304,6 +304,10 @@ class Attempt:
     # -- storing what the function returned
 
     async def _submit_flow(self, task: TaskMessage, slot: TaskSlot, flow: Outline) -> AttemptOutcome:
+        if offloadable_task() is not None and _flow_id(task) is None:  # The flow would run wherever the task ran.
+            raise TaskDefinitionError(
+                f"task {task.name} has offload=True, so it cannot return a flow or a call; submit that work instead"
+            )
         async with self.uploader.releasing_capacity(slot):
             for hooks in self.hooks:
                 if outcome := await hooks.replace(task, flow):

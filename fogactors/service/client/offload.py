@@ -1,0 +1,177 @@
+"""The clients of tasks with `offload=True`, whose effects must not depend on where they run.
+
+Such a task may send messages, which always start from its site; see `fogactors.edge.offload.messages`. It may not wait
+for a reply, because the site may be unreachable from the center. That applies to every run, so that the error does not
+first appear under load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import anyio
+from msgspec import Raw, json
+
+from fogactors.edge.offload.messages import DELIVER, Deliver, ReturnedMessage
+from fogactors.errors import UsageError, WireError
+from fogactors.features.actors.turn import MAX_MESSAGE_BYTES, check_size
+from fogactors.service.client.base import Client
+from fogactors.service.client.deferring import DeferringClient
+from fogactors.service.internals import ServiceInternals, internals_of
+from fogactors.service.link import open_client
+from fogactors.tasks.interception import relayed
+from fogactors.tasks.placement import SITE_MESSAGES, Placement
+
+if TYPE_CHECKING:
+    from fogactors.edge.client import UplinkStatus
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.flows.relayed import FlowOutline
+    from fogactors.features.flows.submit import FlowSubmission
+    from fogactors.runtime.config.settings import Settings
+    from fogactors.service.client.direct import DirectClient
+    from fogactors.tasks.client.handle import Handle
+    from fogactors.tasks.executor.held import HeldTask
+    from fogactors.tasks.task import TaskCall
+    from fogactors.wire.messages import ActorMessage, EventMessage, TaskMessage
+
+R = TypeVar("R")
+
+
+def use_offloadable(
+    service: ServiceInternals, held: HeldTask, operation: Callable[[Client], Awaitable[R]]
+) -> Awaitable[R]:
+    """Run an operation on `service` for a running task that may be offloaded, or has been."""
+    task = held.task
+    if not held.definition.settings.offload:
+        # Otherwise, a site could divert the messages of any central task to itself by offering that task.
+        raise UsageError(
+            f"task {task.name} was submitted with offload=True, so it can use a service only if its definition also "
+            "has that option; define it with @service.task(offload=True)"
+        )
+    own = internals_of(held.definition.service)
+    has_other_broker = service.service.url not in (None, own.service.url)  # The site would have used that broker too.
+    if task.offload_ticket is None or has_other_broker:
+        return service.connection.run(lambda direct: operation(OffloadableClient(direct, task)))
+    return own.connection.run(lambda direct: operation(OffloadedClient(direct, task, service.name)))
+
+
+def _rejection(task: TaskMessage, action: str) -> UsageError:
+    return UsageError(
+        f"task {task.name} has offload=True, so it cannot {action}, because it may run at the center while its site "
+        "is unreachable; pass the data as an argument, or submit a task without offload=True that does this"
+    )
+
+
+class OffloadableClient(Client):
+    """The client of a task that has not been offloaded. It allows the same operations as `OffloadedClient`."""
+
+    def __init__(self, direct: DirectClient, task: TaskMessage) -> None:
+        self._direct = direct
+        self._task = task
+
+    def rejection(self, action: str) -> UsageError:
+        return _rejection(self._task, action)
+
+    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+        return await self._direct.submit(call)
+
+    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+        return await self._direct.submit_many(calls)
+
+    async def submit_raw(self, name: str, args: Raw, **options: Any) -> str:
+        return await self._direct.submit_raw(name, args, **options)
+
+    async def validate(self, name: str, **options: Any) -> TaskMessage:
+        return await self._direct.validate(name, **options)
+
+    async def new_flow_id(self) -> str:
+        return await self._direct.new_flow_id()
+
+    def flow_submission(self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
+        return self._direct.flow_submission(flow, flow_id)
+
+    async def publish(self, event: EventMessage) -> None:
+        await self._direct.publish(event)
+
+    async def tell(self, message: ActorMessage) -> None:
+        await self._direct.tell(message)
+
+    async def uplink(self) -> UplinkStatus | None:
+        return await self._direct.uplink()
+
+
+class OffloadedClient(DeferringClient):
+    """The client of a task that is running at the center. It queues each message for the task's site.
+
+    Args:
+        direct: The client of the task's own service.
+        task: The offloaded task.
+        service: The name of the service that receives the messages. It may exist only at the site.
+    """
+
+    def __init__(self, direct: DirectClient, task: TaskMessage, service: str) -> None:
+        super().__init__(direct)
+        self._task = task
+        self._service = service
+
+    def rejection(self, action: str) -> UsageError:
+        return _rejection(self._task, action)
+
+    async def _save_task(self, task: TaskMessage) -> None:
+        await self._send_to_site(ReturnedMessage(self._service, task=task))
+
+    async def _save_flow(self, outline: FlowOutline) -> None:
+        await self._send_to_site(ReturnedMessage(self._service, flow=outline))
+
+    async def publish(self, event: EventMessage) -> None:
+        await self._send_to_site(ReturnedMessage(self._service, event=event))
+
+    async def tell(self, message: ActorMessage) -> None:
+        size = len(json.encode(message))
+        check_size(f"the message {message.method} for actor {message.address}", size, MAX_MESSAGE_BYTES)
+        await self._send_to_site(ReturnedMessage(self._service, tell=message))
+
+    async def _send_to_site(self, message: ReturnedMessage) -> None:
+        args = Raw(json.encode(message))
+        placement = Placement(SITE_MESSAGES, self._task.site or "")
+        with relayed((None, None)):  # The submit hooks have seen the message, and must not see its wrapper.
+            await self._direct.submit_raw(DELIVER, args, tier=str(placement), offload_ticket=self._task.offload_ticket)
+
+
+# -- the site's end
+
+
+@asynccontextmanager
+async def open_delivery(settings: Settings) -> AsyncGenerator[Deliver]:
+    """Yield the function with which a site sends the messages of its offloaded tasks. It needs no application code."""
+    clients: dict[tuple[str, bool, bool], DirectClient] = {}
+    opening = anyio.Lock()
+
+    async def client_for(service: str, *, has_tasks: bool = False, has_actors: bool = False) -> DirectClient:
+        key = (service, has_tasks, has_actors)
+        async with opening:
+            if key not in clients:
+                client = open_client(settings, service, has_tasks=has_tasks, has_actors=has_actors)
+                clients[key] = await stack.enter_async_context(client)
+        return clients[key]
+
+    async def deliver(message: ReturnedMessage) -> None:
+        if message.task is not None:
+            client = await client_for(message.service, has_tasks=True)
+            await client.publish_task(message.task)
+        elif message.flow is not None:
+            client = await client_for(message.service, has_tasks=True)
+            await client.publish_flow(message.flow)
+        elif message.event is not None:
+            client = await client_for(message.service)
+            await client.publish(message.event)
+        elif message.tell is not None:
+            client = await client_for(message.service, has_actors=True)
+            await client.tell(message.tell)
+        else:
+            raise WireError("an offloaded task sent a kind of message that this version does not support")
+
+    async with AsyncExitStack() as stack:
+        yield deliver
