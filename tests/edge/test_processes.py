@@ -23,13 +23,13 @@ import pytest
 from fogactors import File, Service
 from fogactors.core.scopes import background
 from fogactors.errors import AccessRefused, BusError, StoreError
-from fogactors.wire.access import User, user_definitions
+from fogactors.wire.access import User
 from tests.edge import edge_app
 from tests.edge.attacker import check_confinement, url_of
+from tests.edge.centers import logged_in, restricted_center
 from tests.roles.sentinel.lan import OUTSIDE, Lan
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools
-from tests.store.walled import AclRedis
 from tests.support.errors import Mentions
 from tests.support.fog import Command, Fog, Services, connected, open_store
 from tests.support.page import free_port
@@ -40,7 +40,6 @@ from tests.swarm.shell import run
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
-TIERS = ("light", "medium", "heavy")
 SITE = f"north-{token_hex(3)}"
 PASSWORD = token_hex(12)
 GATEWAY = User(f"reaper-{token_hex(3)}", ("dlq-reaper", "site-gateway"), password=token_hex(12))
@@ -51,24 +50,8 @@ WAIT_S = 120
 
 @pytest.fixture(scope="module")
 def center(services: Services) -> Iterator[Services]:
-    redis = AclRedis({"gateway": GATEWAY, "app": APP})
-    try:
-        anyio.run(redis.start)
-    except ServiceUnavailable as error:
-        skip_or_fail(error)
-    services.api("POST", "/definitions", user_definitions([GATEWAY, APP], TIERS, services.vhost))
-    yield replace(services, redis_url=redis.url)
-    for user in (GATEWAY, APP):
-        services.api("DELETE", f"/users/{user.name}")
-    anyio.run(redis.stop, 0)
-
-
-def _as(user: User, center: Services) -> Services:
-    def login(url: str) -> str:
-        parts = urlsplit(url)
-        return parts._replace(netloc=f"{user.name}:{user.password}@127.0.0.1:{parts.port}").geturl()
-
-    return replace(center, amqp_url=login(center.amqp_url), redis_url=login(center.redis_url))
+    with restricted_center(services, [GATEWAY, APP]) as center:
+        yield center
 
 
 @asynccontextmanager
@@ -94,7 +77,7 @@ class Edge:
     via: tuple[str, ...] = ()
 
     async def start_gateway(self) -> Command:
-        return await self.fog.role("dlq-reaper", services=_as(GATEWAY, self.center))
+        return await self.fog.role("dlq-reaper", services=logged_in(GATEWAY, self.center))
 
     async def start_worker(self) -> None:
         shutil.copy(edge_app.__file__, self.fog.folder)
@@ -121,7 +104,7 @@ class Edge:
 
     def at_center(self) -> Any:
         """Return the task `relay` of a client that connects to the center."""
-        cams = Service("cams", url=(app := _as(APP, self.center)).amqp_url, store=app.redis_url)
+        cams = Service("cams", url=(app := logged_in(APP, self.center)).amqp_url, store=app.redis_url)
         return cams.task(name="relay", on=SITE)(edge_app.relay.fn)
 
 
