@@ -116,6 +116,13 @@ async def test_messages_survive_an_outage_and_precede_the_result(tmp_path):
             handle = await system.offload(send_during_outage)
             await eventually(has_sent.is_set)
         async with system.running_site():
+            deliver = system.net.site.inbox._deliver
+
+            async def deliver_slowly(message: ReturnedMessage) -> None:
+                await asyncio.sleep(0.05)
+                await deliver(message)
+
+            system.net.site.inbox._deliver = deliver_slowly
             await system.net.connect()
             await handle.result(TIMEOUT_S)
             assert await system.site.cars() == list(range(count))
