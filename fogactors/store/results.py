@@ -38,6 +38,8 @@ DJANGO_STATE: Final = ".django"
 """The suffix of the ID under which the Django backend stores a task's state."""
 DONE: Final = "fog:done:"
 """The prefix of the channels on which results are announced. See `notification_of`."""
+PUSHED: Final = ".pushed"
+"""The suffix of the channel that announces pushed results to other clients, so that the submitter is notified once."""
 SMALL_BYTES: Final = 2048
 """The maximum size in bytes of a result that is included in its notification."""
 CANCELLED: Final = "fog:cancelled"
@@ -137,7 +139,7 @@ class ResultOperations(Operations):
             registered: Those of the results whose attempts were registered with `start_attempt`.
             ttl_s: How long to keep the results, in seconds, unless they have a `result_ttl`.
             channel: The `result_channel` of the first task. If the batch is a single small result, the notification
-                includes the result, and is sent on this channel instead of the public one.
+                includes the result, and is sent on this channel instead of the public one. See also `PUSHED`.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.
@@ -151,8 +153,9 @@ class ResultOperations(Operations):
 
         can_push = len(results) == 1 and len(bodies) <= SMALL_BYTES and self.transport.publishes_after_commit
         if channel and can_push:
-            _, token = notification_of(results[0].task_id)
+            public_channel, token = notification_of(results[0].task_id)
             notifications = [DONE + channel, json.encode(ResultsReady([token], results[0]))]
+            notifications += [DONE + public_channel + PUSHED, json.encode(ResultsReady([token]))]
         else:
             notifications = _notifications(results)
         claimed = results if any(result.submission for result in results) else ()

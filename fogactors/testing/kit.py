@@ -298,8 +298,6 @@ class Fog:
             )
 
     async def _wait_for_run(self, task_id: str, timeout: Duration) -> TaskResult:
-        # Poll the store directly. The submitter is notified only about tasks that it submitted, and would check other
-        # tasks only once a second.
         await eventually(lambda: self.store.result(task_id) is not None, f"the result of {task_id}", timeout)
         return await self.submitter.results.wait(task_id, timeout)
 

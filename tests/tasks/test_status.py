@@ -254,5 +254,6 @@ async def test_result_is_found_if_acl_rejects_shared_poll():
     async with fog() as system:
         store = Refusing(local_store(system.store), "finished")
         async with Submitter(system.bus, store, system.tiers, CLIENT_HOOKS, timings=QUICK) as submitter:
-            handle = await system.submit(tasks.nap, 0.05)  # Only the task's own submitter is notified.
+            system.store.drop_notifications = True
+            handle = await system.submit(tasks.nap, 0.05)
             assert (await submitter.results.wait(handle.id, 5)).state == "succeeded"

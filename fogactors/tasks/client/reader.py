@@ -3,10 +3,10 @@
 A result is always stored. It reaches its caller in one of four ways:
 
 1. **Notification and read.** The store announces the result on the channel of the task's submitter. The reader then
-   wakes the caller, which reads the result from the store.
+   wakes the caller, which reads the result from the store. Other readers can also subscribe; see `foreign`.
 2. **Push.** If the caller is likely to wait, the notification includes the result, which saves the read. See `push`.
-3. **Poll.** A notification can be lost, or go to another submitter. The reader therefore also looks for the awaited
-   results periodically, and wakes their callers.
+3. **Poll.** A notification can be lost. The reader therefore also looks for the awaited results periodically, and
+   wakes their callers.
 4. **Prefetch.** A caller that has many handles reads their results in batches with `read_many`, and waits only for the
    missing ones. See `prefetch`.
 """
@@ -17,7 +17,6 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -28,6 +27,7 @@ from fogactors.errors import ResultExpired, ResultTimeout, StoreError, StoreUnav
 from fogactors.store import Store
 from fogactors.store.results import DONE, ResultsReady, holder_of
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
+from fogactors.tasks.client.foreign import ForeignChannels
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.push import FIRST_READ_S, Push, Pushes
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
@@ -37,7 +37,7 @@ from fogactors.tasks.slot import waiting
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.timings import Timings
-from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, is_generated, notification_of
+from fogactors.wire.ids import FLOW, notification_of
 from fogactors.wire.messages import TaskMessage, TaskResult
 
 MAX_READS: Final = 100
@@ -84,13 +84,13 @@ class ResultReader:
         self._unawaited = 0
         """The number of consecutive notifications that arrived while there was no waiter."""
         self._needs_own_channel = asyncio.Event()
-        self._needs_custom_channel = asyncio.Event()
+        self._foreign = ForeignChannels(channel, store, self._waiters, timings.retry_s)
 
     def start(self, group: TaskGroup) -> None:
         """Start listening for notifications and polling, until `group` is cancelled."""
         self._is_closed = False
         group.start_soon(self._listen_for_own_ids, name=f"results of {self._channel}")
-        group.start_soon(self._listen_for_custom_ids, name=f"results of {self._channel} with custom IDs")
+        group.start_soon(self._foreign.run, name=f"foreign results of {self._channel}")
         group.start_soon(self._poll, name=f"result poll of {self._channel}")
 
     async def close(self) -> None:
@@ -179,12 +179,12 @@ class ResultReader:
     async def _wait(self, task_id: str, timeout_s: float) -> TaskResult:
         """Read a task's result, and read it again whenever a notification or a poll wakes the waiter."""
         self._note_wait()
-        if is_generated(task_id):
+        channel, token = notification_of(task_id)
+        if channel == self._channel:
             self._needs_own_channel.set()
         else:
-            self._needs_custom_channel.set()
+            self._foreign.add(channel)
 
-        _, token = notification_of(task_id)
         scope = anyio.move_on_after(0 if self._is_closed else timeout_s)
         decode_error = ""
         was_woken = False
@@ -241,7 +241,7 @@ class ResultReader:
         """
 
         def receive(ready: ResultsReady) -> None:
-            self._receive(self._channel, ready)
+            self._receive(ready)
             if self._waiters:
                 return
             self._unawaited += 1
@@ -251,16 +251,11 @@ class ResultReader:
 
         while True:
             with anyio.CancelScope() as subscription:
-                await self._subscribe([self._channel, self._pushes.channel], receive)
+                await self._subscribe(receive)
             await self._needs_own_channel.wait()
 
-    async def _listen_for_custom_ids(self) -> None:
-        """Receive the notifications for tasks whose IDs the application chose."""
-        await self._needs_custom_channel.wait()  # All submitters share this channel, so subscribe only if necessary.
-        await self._subscribe([CUSTOM_CHANNEL], partial(self._receive, CUSTOM_CHANNEL))
-
-    async def _subscribe(self, channels: list[str], receive: Callable[[ResultsReady], None]) -> None:
-        """Pass each notification to `receive`, until this method is cancelled. The first channel is the public one."""
+    async def _subscribe(self, receive: Callable[[ResultsReady], None]) -> None:
+        """Pass each notification to `receive`, until this method is cancelled."""
         has_caught_up = False
 
         def catch_up() -> None:
@@ -268,13 +263,13 @@ class ResultReader:
             nonlocal has_caught_up
             if not has_caught_up:  # After a reconnect, the poll finds the results without a burst of reads.
                 has_caught_up = True
-                self._waiters.wake(waiter for waiter in self._waiters if waiter.task_id.startswith(channels[0]))
+                self._waiters.wake(waiter for waiter in self._waiters if waiter.task_id.startswith(self._channel))
 
-        names = [DONE + channel for channel in channels]
+        names = [DONE + self._channel, DONE + self._pushes.channel]
         await self._store.subscribe(names, ResultsReady, receive, retry_s=self._timings.retry_s, on_subscribed=catch_up)
 
-    def _receive(self, public_channel: str, ready: ResultsReady) -> None:
-        self._pushes.receive(public_channel, ready)
+    def _receive(self, ready: ResultsReady) -> None:
+        self._pushes.receive(self._channel, ready)
         self._waiters.notify(ready.tokens)
         if self._latest_token in ready.tokens:
             self._latest_token = ""
@@ -282,7 +277,7 @@ class ResultReader:
     # Polling
 
     async def _poll(self) -> None:
-        """Poll for awaited results, in case a notification was lost or went to another submitter.
+        """Poll for awaited results, in case a notification was lost.
 
         Each poll covers a limited number of waiters. The next one follows immediately only if this one found results,
         so the cost depends on the number of results rather than on the number of waiters.

@@ -24,7 +24,7 @@ def small_limits(monkeypatch):
 
 
 def foreign_ids() -> list[str]:
-    """Return IDs whose notifications go to another submitter."""
+    """Return the IDs of another submitter."""
     ids = TaskIds()
     return [ids.new() for _ in range(WAITERS)]
 
@@ -61,6 +61,7 @@ async def test_polls_stay_small_until_results_arrive_and_then_find_all_of_them(m
 
     monkeypatch.setattr(Store, "finished", counting)
     async with fog(Timings(), roles=()) as system:
+        system.store.drop_notifications = True
         ids = foreign_ids()
         waits = asyncio.gather(*(system.submitter.results.wait(each, 8) for each in ids))
         await asyncio.sleep(5)
