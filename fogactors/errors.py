@@ -86,6 +86,13 @@ class UsageError(FogError):
     """
 
 
+class NotAwaited(UsageError):
+    """A task, handler or actor's turn called an operation such as `submit`, but never awaited it.
+
+    The operation had no effect. The function is not retried, because it would repeat its other side effects.
+    """
+
+
 # -- actors
 
 

@@ -13,6 +13,7 @@ from msgspec import Raw
 from fogactors.errors import RemoteError, WireError
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Arguments, Decoder, Function
@@ -92,6 +93,7 @@ class RemoteFunction(Generic[P, R, C]):
         derived._timeout = timeout
         return derived
 
+    @must_await("service.blocking.call(function, ...)")
     @step_decoder(lambda self, stored, _: self.decode_result(stored))
     async def call(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function on a worker, and return its result.

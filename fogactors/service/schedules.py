@@ -12,6 +12,7 @@ from fogactors.features.schedules.store import Definition, ScheduledTask, Timing
 from fogactors.features.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.durations import to_seconds
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
@@ -44,6 +45,7 @@ class Schedules:
         self._run = run
         self._declared: dict[str, tuple[TaskDef[..., Any], Mapping[str, Any], Timing]] = {}
 
+    @must_await()
     async def add(self, name: str, call: TaskCall[Any], cron: str = "", **options: Unpack[TimingOptions]) -> None:
         """Add a schedule, or update the schedule with this name.
 
@@ -66,6 +68,7 @@ class Schedules:
             definition = self._define(call, create_timing(cron, options))
         await self._run(lambda client: client.schedules().add(schedule_id, definition))
 
+    @must_await()
     async def remove(self, name: str) -> bool:
         """Remove a schedule that was added at run time. A run that is in progress continues.
 
@@ -88,6 +91,7 @@ class Schedules:
         """
         return await self._run(lambda client: client.schedules().list(self._service.name))
 
+    @must_await()
     async def run(self, name: str) -> Handle[Any]:
         """Request an extra run of a schedule, even if the schedule is paused.
 
@@ -106,6 +110,7 @@ class Schedules:
         task_id = await self._run(lambda client: client.schedules().run(self._id(name)))
         return self._service.handle(task_id)
 
+    @must_await()
     async def pause(self, name: str) -> ScheduleStatus:
         """Pause a schedule until `resume` is called. A run that is in progress continues.
 
@@ -120,6 +125,7 @@ class Schedules:
         """
         return await self._run(lambda client: client.schedules().pause(self._id(name)))
 
+    @must_await()
     async def resume(self, name: str) -> ScheduleStatus:
         """Resume a paused schedule. Runs that were due during the pause are skipped.
 

@@ -45,6 +45,7 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.process.target import services
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.task import AsyncTaskDef, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function, from_json
 
@@ -652,6 +653,7 @@ class Service:
     async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
     @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    @must_await("service.blocking.submit(task, ...)")
     @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self.internals))
     async def submit(
         self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
@@ -679,6 +681,7 @@ class Service:
         """
         return await self.internals.submit(task, *args, **kwargs)
 
+    @must_await("service.blocking.submit_many(calls)")
     @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit several tasks, and wait for the broker to confirm all of them.
@@ -699,6 +702,7 @@ class Service:
         """
         return await self.internals.submit_many(calls)
 
+    @must_await("service.blocking.submit_each(task, ...)")
     @step_decoder(lambda self, stored, call: call.args[0].restore_handles(stored, self.internals))
     async def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each` for details and exceptions.
@@ -804,6 +808,7 @@ class Service:
 
     # -- events and calls
 
+    @must_await("service.blocking.publish(...)")
     @step_decoder(lambda self, stored, _: _decode_event(stored))
     async def publish(self, event_type: str, data: Any = None) -> Event[Any]:
         """Publish an event, and wait for the broker to confirm it.

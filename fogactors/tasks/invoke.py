@@ -19,6 +19,7 @@ from fogactors.core.signals import ctrl_c_raises
 from fogactors.errors import TimeLimitExceeded, leaves
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.resources import Use, injected
+from fogactors.tasks.unawaited import AwaitCheck
 from fogactors.wire.calls import release_locals
 
 CANCEL_RETRY_S: Final = 1.0
@@ -51,6 +52,7 @@ async def invoke(
 
     Raises:
         TimeLimitExceeded: The function exceeded its time limit. The traceback shows where it was interrupted.
+        NotAwaited: The function called an operation such as `submit`, but never awaited it.
         BaseException: Any exception that the function raises is propagated.
     """
     job: Any = asyncio.current_task(limits.loop)  # Looking up the running loop costs a system call in Python 3.11.
@@ -65,14 +67,15 @@ async def invoke(
     is_closing = False
     try:
         limits.start(job, limit_s)
-        if in_thread is None:
-            return await call()
-        value = await in_thread(call)
-        is_in_thread = False
-        # A synchronous callable, such as a lambda or a decorator, may return an awaitable.
-        if inspect.isawaitable(value):
-            return await value
-        return value
+        with AwaitCheck():
+            if in_thread is None:
+                return await call()
+            value = await in_thread(call)
+            is_in_thread = False
+            # A synchronous callable, such as a lambda or a decorator, may return an awaitable.
+            if inspect.isawaitable(value):
+                return await value
+            return value
     except BaseException as error:
         if interceptor is None or interceptor.execution.kind != "actor":  # The hooks of a failed turn run later.
             release_locals(error)

@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import Struct
 
-from fogactors.errors import StepStoreUnavailable, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask
+from fogactors.errors import (
+    NotAwaited,
+    StepStoreUnavailable,
+    TaskArgumentError,
+    TaskDefinitionError,
+    TaskResultError,
+    UnknownTask,
+)
 from fogactors.util.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -111,7 +118,14 @@ def unwrap_step_outage(error: BaseException) -> BaseException:
     return cast("BaseException", error)
 
 
-_NON_RETRYABLE: Final = (PermanentError, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask)
+_NON_RETRYABLE: Final = (
+    NotAwaited,
+    PermanentError,
+    TaskArgumentError,
+    TaskDefinitionError,
+    TaskResultError,
+    UnknownTask,
+)
 """The errors that are never retried, regardless of the policy, because the same message would fail in the same way."""
 
 

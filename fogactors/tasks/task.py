@@ -59,6 +59,7 @@ from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.target import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.hints import CeleryMethod
 from fogactors.wire.binary import binary_paths
@@ -504,6 +505,7 @@ class TaskDef(Generic[P, R]):
         unbound = tuple(name for name in self.parameters if name not in kwargs)
         return PartialCall(self, args, unbound)
 
+    @must_await("service.blocking.submit(task, ...)")
     @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.service))
     async def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit the task to run on a worker of its service.
@@ -536,6 +538,7 @@ class TaskDef(Generic[P, R]):
         """
         return await self.service.submit(self, *args, **kwargs)
 
+    @must_await("service.blocking.submit_each(task, ...)")
     @step_decoder(lambda self, stored, _: self.restore_handles(stored, self.service))
     async def submit_each(self, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
         """Submit the task once for each node that is running a worker of its service, and each site that may run it.

@@ -16,6 +16,7 @@ from fogactors.features.actors.store import HOLDER, timer_name
 from fogactors.features.actors.timers import INTERNAL, ActorTimer, Awaited, next_check
 from fogactors.features.actors.turn import Turn, check_key, current_turn
 from fogactors.tasks.retry import MAX_DELAY_S
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.entropy import random_hex
 from fogactors.wire.ids import EMPTY_FLOW
@@ -115,6 +116,7 @@ class TurnContext:
         on_failure: Callable[[TaskFailure, *Ts], Awaitable[Any]],
         *args: *Ts,
     ) -> str: ...
+    @must_await()
     async def submit(self, work: Any, on_result: Any, on_failure: Any, *args: Any) -> str:
         """Submit a task or a flow when this turn commits, and receive its outcome as a message.
 

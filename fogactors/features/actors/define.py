@@ -27,6 +27,7 @@ from fogactors.tasks.payloads.values import decode_value, pinned
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import MAX_DELAY_S
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.entropy import random_hex
@@ -464,6 +465,7 @@ class ActorRef(Generic[A]):
         """The synchronous interface to this actor. It uses the connection of `Service.blocking`."""
         return BlockingActorRef(self, self._type.run_blocking)
 
+    @must_await("ref.blocking.tell(...)")
     async def tell(
         self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
@@ -492,6 +494,7 @@ class ActorRef(Generic[A]):
             message.delay_ms = math.ceil(self._delay_s * 1000)
         await self._type.client().tell(message)
 
+    @must_await("ref.blocking.ask(...)")
     @step_decoder(lambda self, stored, call: self._type.method(call.args[0]).decode_result(stored))
     async def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Send a message, and return the method's result once its turn has committed.

@@ -17,6 +17,7 @@ from fogactors.features.flows.results import FlowFailure, Outcome, paged_type
 from fogactors.features.flows.typecheck import fits, type_name
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work
+from fogactors.tasks.unawaited import must_await
 from fogactors.wire.calls import from_json, to_json
 
 R = TypeVar("R")
@@ -85,6 +86,7 @@ class Flow(Work[R]):
         service = _service_of(self.first) if self.first else None
         return self.restore_handle(from_json(stored, str), service)
 
+    @must_await("service.blocking.submit(flow)")
     @step_decoder(lambda self, stored, _: self._restore_stored(stored))
     async def submit(self) -> FlowHandle[R]:
         """Submit the flow to the service that its tasks belong to.

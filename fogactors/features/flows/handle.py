@@ -15,6 +15,7 @@ from fogactors.features.flows.model import START, FlowState, ResultPage, StepSta
 from fogactors.features.flows.results import read_value
 from fogactors.tasks.client.handle import Handle, TaskClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.clock import utc_now
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskResult
@@ -125,6 +126,7 @@ class FlowHandle(Handle[R]):
                 yield step
             start = int(page[-1].task_id.rpartition(".")[2]) + 1
 
+    @must_await("service.blocking.flow(id).resume()")
     async def resume(self) -> bool:
         """Resume a failed flow from the steps that failed.
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptContext
+from fogactors.tasks.unawaited import must_await
 
 if TYPE_CHECKING:
     from fogactors.features.steps.step import Step
@@ -50,6 +51,7 @@ class Context(AttemptContext):
     @overload
     async def step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
+    @must_await("ctx.blocking_step(...)")
     async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function and store its result, so that later attempts of the task can skip the call.
 

@@ -19,6 +19,7 @@ from fogactors.errors import (
 from fogactors.tasks import slot
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.values import decode_value
+from fogactors.tasks.unawaited import must_await
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.hints import CeleryMethod
@@ -260,6 +261,7 @@ class Handle(str, Generic[R]):
             with suppress(ResultTimeout):  # Unlike a sleep, this returns as soon as the task finishes.
                 await self.outcome(POLL_S)
 
+    @must_await("service.blocking.handle(id).cancel()")
     async def cancel(self) -> Cancellation:
         """Cancel the task, whether it is queued, delayed or running.
 

@@ -67,6 +67,7 @@ from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.task import Outline, Registry, TaskDef
+from fogactors.tasks.unawaited import AwaitCheck
 from fogactors.util.clock import utc_now
 from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info, release_locals
@@ -345,7 +346,7 @@ def _encode_result(definition: TaskDef[..., Any], returned: object) -> bytes:
 
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    with soft_time_limit(definition.soft_time_limit):
+    with soft_time_limit(definition.soft_time_limit), AwaitCheck():
         returned = definition.fn(*args, **kwargs)
         if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
             import asyncio
