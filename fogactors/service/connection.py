@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequ
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -28,32 +28,6 @@ if TYPE_CHECKING:
     from fogactors.service.client.direct import DirectClient
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
-
-
-class AsyncOnly(Generic[T]):
-    """A wrapper for an asynchronous context manager that raises `TypeError` in a synchronous `with` statement."""
-
-    def __init__(self, manager: AbstractAsyncContextManager[T], error: str) -> None:
-        self._manager = manager
-        self._error = error
-
-    async def __aenter__(self) -> T:
-        return await self._manager.__aenter__()
-
-    async def __aexit__(self, *exc_info: Any) -> bool | None:
-        return await self._manager.__aexit__(*exc_info)
-
-    def __call__(self, function: F) -> F:
-        """Decorate `function` with the context manager, which must have been created by `asynccontextmanager`."""
-        return cast("Callable[[F], F]", self._manager)(function)
-
-    if not TYPE_CHECKING:  # Hide these methods so that type checkers still reject a synchronous `with`.
-
-        def __enter__(self):
-            raise TypeError(self._error)
-
-        def __exit__(self, *exc_info): ...
 
 
 class HostProcess(Struct, frozen=True):

@@ -37,7 +37,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpac
 from msgspec.structs import replace
 
 from fogactors.errors import ConfigError, ScheduleError, UsageError
-from fogactors.service.connection import AsyncOnly
 from fogactors.service.internals import ServiceInternals, ServiceSubscription
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
@@ -60,6 +59,7 @@ if TYPE_CHECKING:
     from fogactors.features.schedules.timing import TimingOptions
     from fogactors.runtime.config.settings import Settings
     from fogactors.service.blocking.service import BlockingService
+    from fogactors.service.blocking.testing import KitContext
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.schedules import Schedules
@@ -582,13 +582,13 @@ class Service:
             handle = shop.blocking.submit(charge, "order-7", 1250)
             print(handle.result(timeout=10))
 
-        Its methods raise `UsageError` if they would block a running event loop.
+        Its methods raise `UsageError` if they would block a running event loop, other than that of a Jupyter notebook.
         """
         from fogactors.service.blocking.service import BlockingService
 
         return BlockingService(self)
 
-    def testing(self, *, background: bool = True, **options: Any) -> AsyncOnly[Fog]:
+    def testing(self, *, background: bool = True, **options: Any) -> KitContext:
         """Run the service's tasks, event handlers, remote functions and actors on an in-memory broker during a test.
 
         The service is connected to the test system for the duration of the block, regardless of its URLs. The
@@ -603,15 +603,15 @@ class Service:
             **options: Keyword arguments for `fogactors.testing.fog`.
 
         Returns:
-            An asynchronous context manager that yields the `Fog` object for controlling the test system.
+            A context manager that yields the object for controlling the test system. `async with` yields a `Fog`. In a
+            synchronous test, `with` yields a `BlockingFog`.
 
         Raises:
-            UsageError: The service is already connected. This is raised on entering the `async with` block.
+            UsageError: The service is already connected. This is raised on entering the block.
         """
-        error = (
-            "testing() requires `async with` in an `async def` test; in that block, threads can use service.blocking"
-        )
-        return AsyncOnly(self._testing(background, options), error)
+        from fogactors.service.blocking.testing import KitContext
+
+        return KitContext(lambda: self._testing(background, options))
 
     @asynccontextmanager
     async def _testing(self, background: bool, options: dict[str, Any]) -> AsyncGenerator[Fog]:
@@ -621,7 +621,8 @@ class Service:
 
         if self.internals.connection.is_open:
             raise UsageError(
-                f"{self.internals.title} is already connected; use testing() outside its `async with` block"
+                f"{self.internals.title} is already connected; use testing() outside its `async with` block, "
+                "or call `service.blocking.disconnect()` first"
             )
         schedules = self.schedules.declared()
         options = {"registry": self.internals.registry, **options}

@@ -17,6 +17,7 @@ import logging
 import os
 import selectors
 import socket
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -239,9 +240,25 @@ def current() -> LoopThread:
         return _loops[process]
 
 
-def check_thread() -> None:
-    """Raise `UsageError` if this thread has a running event loop, which a blocking call would stall."""
-    if in_event_loop():
+def can_block(target: asyncio.AbstractEventLoop | None = None) -> bool:
+    """Return whether this thread may wait for a call that runs in `target`, which defaults to the background loop.
+
+    Jupyter runs every cell in an event loop, but expects cells to block it.
+    """
+    if not in_event_loop():
+        return True
+    return _is_notebook_thread() and asyncio.get_running_loop() is not target
+
+
+def _is_notebook_thread() -> bool:
+    ipython = sys.modules.get("IPython")
+    has_kernel = ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+    return has_kernel and threading.current_thread() is threading.main_thread()
+
+
+def check_thread(target: asyncio.AbstractEventLoop | None = None) -> None:
+    """Raise `UsageError` if a blocking call would stall this thread's event loop. See `can_block`."""
+    if not can_block(target):
         raise UsageError(
             "this call would block the event loop in this thread; remove `.blocking` and await the asynchronous "
             "version, or run the call in a thread (anyio.to_thread.run_sync)",

@@ -88,7 +88,7 @@ class BlockingService(Facade["Service"]):
         loop = self._service.internals.connection.pinned_loop
         if loop is None or self.is_connected:
             return super().run_in_loop(function)
-        check_thread()
+        check_thread(loop)
         call = LoopCall(loop, function, self._service, lends_thread=bool(installed))
         return call.result(start_timeout=self._service.internals.connection.start_timeout_s)
 

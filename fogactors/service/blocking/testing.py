@@ -1,0 +1,135 @@
+"""The test kit for synchronous tests. The test system runs in the background event loop of the blocking API."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast, overload
+
+from fogactors.service.blocking.facade import Facade
+from fogactors.service.blocking.loop import can_block
+from fogactors.testing import DeadLetters, EventRecorder, Fog
+from fogactors.wire.messages import DeadLetter
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+@overload
+def _blocking(
+    method: Callable[Concatenate[Any, P], Awaitable[R]], owner: Callable[[Fog], object] = ...
+) -> Callable[Concatenate[BlockingFog, P], R]: ...
+@overload
+def _blocking(
+    method: Callable[Concatenate[Any, P], R], owner: Callable[[Fog], object] = ...
+) -> Callable[Concatenate[BlockingFog, P], R]: ...
+def _blocking(method: Callable[..., Any], owner: Callable[[Fog], object] = lambda fog: fog) -> Callable[..., Any]:
+    """Return a method that runs `method` in the test system's event loop, on the object that `owner` selects."""
+
+    @wraps(method)
+    def blocking(self: BlockingFog, *args: Any, **kwargs: Any) -> Any:
+        return self.run(lambda fog: method(owner(fog), *args, **kwargs))
+
+    return blocking
+
+
+class BlockingFog(Facade[Fog]):
+    """The synchronous interface to a test system, as yielded by `with service.testing()`.
+
+    Its methods behave like those of `Fog`. Submit tasks through `service.blocking`.
+
+    Args:
+        start: A function that returns the context manager for the test system.
+    """
+
+    def __init__(self, start: Callable[[], AbstractAsyncContextManager[Fog]]) -> None:
+        super().__init__()
+        self._start = start
+
+    def __repr__(self) -> str:
+        return "the test system"
+
+    def _create(self) -> AbstractAsyncContextManager[Fog]:
+        return self._start()
+
+    fail_next = _blocking(Fog.fail_next)
+    now = _blocking(Fog.now)
+    advance = _blocking(Fog.advance)
+    run_schedules = _blocking(Fog.run_schedules)
+    run_actors = _blocking(Fog.run_actors)
+    wait_idle = _blocking(Fog.wait_idle)
+    ready = _blocking(Fog.ready)
+    kill = _blocking(Fog.kill)
+    cut = _blocking(Fog.cut)
+    stop = _blocking(Fog.stop)
+    wait_for_dead_letter = _blocking(DeadLetters.wait_for, lambda fog: fog.dead_letters)
+    wait_for_event = _blocking(EventRecorder.wait_for, lambda fog: fog.recorder)
+
+    @property
+    def dead_letters(self) -> list[DeadLetter]:
+        """The dead letters that have been stored so far, oldest first."""
+        return self.run(lambda fog: fog.dead_letters[:])
+
+    @overload
+    def run(self, function: Callable[[Fog], Awaitable[R]]) -> R: ...
+    @overload
+    def run(self, function: Callable[[Fog], R]) -> R: ...
+    def run(self, function: Callable[[Fog], Any]) -> Any:
+        """Call a function in the test system's event loop, because the parts of a `Fog` are not thread-safe.
+
+        Args:
+            function: A synchronous or asynchronous function, such as `lambda system: system.broker.faults.down()`.
+
+        Returns:
+            The function's return value.
+        """
+
+        async def call(fog: Fog) -> Any:
+            value = function(fog)
+            return await value if inspect.isawaitable(value) else value
+
+        return self.run_in_loop(call)
+
+
+class KitContext:
+    """The return value of `Service.testing`, which supports `with` and `async with`, and can decorate a test."""
+
+    def __init__(self, start: Callable[[], AbstractAsyncContextManager[Fog]]) -> None:
+        self._start = start
+
+    async def __aenter__(self) -> Fog:
+        self._manager = self._start()
+        return await self._manager.__aenter__()
+
+    async def __aexit__(self, *exc_info: Any) -> bool | None:
+        return await self._manager.__aexit__(*exc_info)
+
+    def __enter__(self) -> BlockingFog:
+        if not can_block():
+            raise TypeError("testing() requires `async with` in an `async def` test, to avoid blocking its event loop")
+        self._blocking = BlockingFog(self._start)
+        self._blocking.connect()
+        return self._blocking
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            self._blocking.disconnect()
+        except AssertionError:
+            if error is None:  # The report of an unused `fail_next` must not hide the test's error.
+                raise
+
+    def __call__(self, test: F) -> F:
+        @wraps(test)
+        async def run_async(*args: Any, **kwargs: Any) -> Any:
+            async with self._start():
+                return await test(*args, **kwargs)
+
+        @wraps(test)
+        def run(*args: Any, **kwargs: Any) -> Any:
+            with KitContext(self._start):
+                return test(*args, **kwargs)
+
+        return cast("F", run_async if inspect.iscoroutinefunction(test) else run)
