@@ -8,11 +8,12 @@ was closed, or that an asyncio task will start later, is therefore not a mistake
 from __future__ import annotations
 
 import inspect
+import sys
 import weakref
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from functools import partial, update_wrapper
-from types import FrameType, MethodType
+from functools import wraps
+from types import FrameType
 from typing import Any, Final, TypeVar, cast
 
 from fogactors.errors import NotAwaited
@@ -25,47 +26,39 @@ _current: Final[ContextVar[AwaitCheck | None]] = ContextVar("fogactors await che
 
 
 def must_await(alternative: str = "") -> Callable[[F], F]:
-    """Return a decorator for an async method whose calls `AwaitCheck` verifies. It must be the outermost decorator.
+    """Return a decorator for an async method whose calls `AwaitCheck` verifies.
 
     Args:
         alternative: The equivalent call in synchronous code, if there is one.
     """
 
     def decorate(method: F) -> F:
-        checked = _CheckedMethod(method)
-        checked.alternative = alternative
-        return cast("F", update_wrapper(checked, method))
+        @wraps(method)
+        def checked(*args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+            coroutine = method(*args, **kwargs)
+            check = _current.get()
+            if check is not None:
+                check.add(coroutine, _advice(method.__name__, alternative, inspect.currentframe()))
+            return coroutine
+
+        # Steps, `unittest.mock` and web frameworks rely on `inspect.iscoroutinefunction`.
+        if sys.version_info >= (3, 12):
+            inspect.markcoroutinefunction(checked)
+        else:  # In Python 3.11, this flag does not affect how the function runs.
+            checked.__code__ = checked.__code__.replace(co_flags=checked.__code__.co_flags | inspect.CO_COROUTINE)
+        return cast("F", checked)
 
     return decorate
 
 
-class _CheckedMethod(partial[Any]):
-    """An async method that registers its coroutines with the current `AwaitCheck`.
-
-    Unlike a wrapper function, a `partial` still satisfies `inspect.iscoroutinefunction`, on which `unittest.mock` and
-    web frameworks rely. `inspect.markcoroutinefunction` requires Python 3.12.
-    """
-
-    alternative: str
-
-    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
-        return self.func if instance is None else MethodType(self, instance)
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        coroutine = self.func(*args, **kwargs)
-        check = _current.get()
-        if check is not None:
-            check.add(coroutine, self._advice(inspect.currentframe()))
-        return coroutine
-
-    def _advice(self, frame: FrameType | None) -> str:
-        call = f"{self.func.__name__}()"
-        if frame is not None and frame.f_back is not None:
-            call += f" at {frame.f_back.f_code.co_filename}:{frame.f_back.f_lineno}"
-        advice = f"{call} was never awaited, so it had no effect; add `await`"
-        if self.alternative:
-            advice += f", or use `{self.alternative}` in a plain `def` function"
-        return advice
+def _advice(method: str, alternative: str, frame: FrameType | None) -> str:
+    call = f"{method}()"
+    if frame is not None and frame.f_back is not None:
+        call += f" at {frame.f_back.f_code.co_filename}:{frame.f_back.f_lineno}"
+    advice = f"{call} was never awaited, so it had no effect; add `await`"
+    if alternative:
+        advice += f", or use `{alternative}` in a plain `def` function"
+    return advice
 
 
 class AwaitCheck:
