@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from fogactors.features.flows.define import Flow, chain, gather
     from fogactors.features.flows.handle import FlowHandle
     from fogactors.features.flows.results import FlowFailure, Outcome, Results
+    from fogactors.features.history.search import TaskSummary
     from fogactors.features.messaging.event import Event
     from fogactors.features.messaging.events import EventBus
     from fogactors.features.messaging.rpc_client import RPCClient
@@ -100,6 +101,7 @@ __all__ = [
     "Skip",
     "TaskCall",
     "TaskStatus",
+    "TaskSummary",
     "UplinkStatus",
     "default_service",
     "task",
@@ -186,6 +188,7 @@ _EXPORTS = {
     "tasks.payloads.client": ("Transfer", "track_transfers"),
     "tasks.payloads.file": ("File",),
     "tasks.client.handle": ("Handle",),
+    "features.history.search": ("TaskSummary",),
     "tasks.client.tracker": ("Cancellation", "TaskStatus"),
     "tasks.middleware": ("Execution", "Failure", "Middleware", "Outgoing", "add_middleware", "remove_middleware"),
     "tasks.process.setup": ("preload",),

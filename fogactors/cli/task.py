@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import shutil
 import sys
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import asdict
 from datetime import datetime
 from functools import cache
 from typing import Annotated, Any, Final, get_args
@@ -18,15 +18,17 @@ import typer
 from msgspec import Struct
 
 from fogactors.bus.commands import CommandClient
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, remote_settings, run_main
 from fogactors.edge.client import SiteTracker
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError, WireError
 from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.history.index import CUT, ROWS, TaskFilter
+from fogactors.features.history.redaction import Redactor
+from fogactors.features.history.search import MAX_LIMIT, TaskSearch, task_filter
 from fogactors.ops.activity import activity_of
-from fogactors.ops.formats import described, span
-from fogactors.ops.index import CUT, ROWS, STATES, Index, TaskFilter
-from fogactors.ops.redaction import Redactor
-from fogactors.runtime.boot import print_stderr
+from fogactors.ops.formats import count_of, described, span
+from fogactors.ops.purge import Purge, PurgePlan, plan_purge
+from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.store import Store
@@ -43,7 +45,6 @@ from fogactors.wire.messages import TaskState
 EXIT_NOT_FOUND: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
 _ERASE_LINE: Final = "\r\x1b[K"
-_COLUMNS: Final = ("id", "name", "state", "attempt", "run_s", "worker", "queue", "at", "args", "error")
 _SEARCH_CHARS: Final = 200
 
 FOLLOW_S: Final = 0.5
@@ -75,18 +76,17 @@ async def list_tasks(
     since: Annotated[
         str, typer.Option("--since", metavar="TIME", help="Only tasks since this age or date, such as 2h.")
     ] = "",
+    until: Annotated[str, typer.Option("--until", metavar="TIME", help="Only tasks until this age or date.")] = "",
     limit: Annotated[
-        int, typer.Option("--limit", "-n", min=1, max=10_000, help="The maximum number of tasks to list.")
+        int, typer.Option("--limit", "-n", min=1, max=MAX_LIMIT, help="The maximum number of tasks to list.")
     ] = ROWS,
     json: Json = False,
 ) -> None:
     """List the running tasks, or search the history.
 
     Running tasks are listed oldest first. With any search option, the most recently updated tasks come first."""
-    if state and state not in STATES:
-        raise ConfigError(f"unknown state {state!r}; the states are: {', '.join(STATES)}")
     text = " ".join(words or ())[:_SEARCH_CHARS]
-    wanted = msgspec.convert({"q": text, "state": state, "name": name, "since": since}, TaskFilter)
+    wanted = task_filter(name, state, since, until, text)
     is_search = wanted != TaskFilter()
 
     async with connect(remote_settings(), "tasks") as clients:
@@ -150,27 +150,17 @@ async def _running(clients: Clients, limit: int) -> tuple[list[dict[str, Any]], 
 async def _search(clients: Clients, wanted: TaskFilter, limit: int) -> tuple[list[dict[str, Any]], int]:
     """Return the rows of the latest matching tasks in the history, and the total number of matches."""
     store = await clients.open_store()
-    index = Index(Redactor(clients.settings.console.hide))
-    now = store.clock.now().timestamp()
-    wanted.where(now)  # Reject an invalid search before reading the history.
-    try:
+    now = store.clock.now()
+    async with aclosing(TaskSearch(store, clients.settings.console.hide)) as search:
         with create_console(stderr=True).status("reading the history"):
-            while (page := await store.history.read(index.position)).chunks:
-                await index.add(page, now)
+            found = await search.find(wanted, now, limit)
+        total = await search.count(wanted, now)
 
-        rows: list[dict[str, Any]] = []
-        for number in range(1, math.ceil(limit / ROWS) + 1):
-            for row in await index.search(msgspec.structs.replace(wanted, page=number), now):
-                rows.append({column: row[column] for column in _COLUMNS})
-
-        counts = await index.counts(wanted, now)
-        if wanted.state:
-            total = counts.get(wanted.state, 0)
-        else:
-            total = sum(counts.values())
-        return rows[:limit], total
-    finally:
-        await index.close()
+    rows: list[dict[str, Any]] = []
+    for summary in found:
+        due = summary.due.timestamp() if summary.due else None
+        rows.append(asdict(summary) | {"at": summary.at.timestamp(), "due": due})
+    return rows, total
 
 
 @asynccontextmanager
@@ -195,7 +185,7 @@ async def show_status(
     id: Annotated[str, typer.Argument(metavar="ID", help="The ID of a task or flow.")],  # noqa: A002
     json: Json = False,
 ) -> None:
-    """Show a task's status: finished, running, queued or unknown.
+    """Show a task's status: finished, running, scheduled, queued or unknown.
 
     For a running task, the output includes the worker and the start time. For a failed task, it includes the error."""
     async with _tracker() as tracker:
@@ -216,6 +206,8 @@ def _describe_status(status: TaskStatus) -> str:
     if status.since:
         preposition = "at" if status.is_finished else "since"
         line += f" {preposition} {status.since.isoformat(timespec='seconds')}"
+    if status.due:
+        line += f" for {status.due.isoformat(timespec='seconds')}"
     if status.attempts:
         line += f", attempt {status.attempts}"
     if status.name:
@@ -470,3 +462,44 @@ def _describe_cancellation(cancellation: Cancellation) -> str:
     if cancellation.note:
         line += f"; {cancellation.note}"
     return line
+
+
+@task.command()
+def purge(
+    queues: Annotated[
+        list[str], typer.Argument(metavar="QUEUE...", help="Queue names, or patterns such as 'work.shop.*'.")
+    ],
+    name: Annotated[
+        str, typer.Option("--name", metavar="PATTERN", help="Only tasks with this name, according to the history.")
+    ] = "",
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    json: Json = False,
+) -> None:
+    """Cancel the queued and delayed tasks of some queues.
+
+    Shows the number of tasks, and asks for confirmation. Running tasks and tasks that are submitted later are kept."""
+    settings = remote_settings()
+
+    async def create_plan() -> PurgePlan:
+        async with connect(settings, "purge") as clients:
+            return await plan_purge(clients, queues, name)
+
+    async def run_plan() -> int:
+        async with connect(settings, "purge") as clients:
+            job = Purge(await clients.open_bus(), await clients.open_store(), plan, settings)
+            try:
+                await job.run()
+            finally:
+                report = {"queues": list(plan.ready), "cancelled": job.cancelled}
+                print_result(json, report, f"cancelled {count_of(job.cancelled, 'task')}")
+        return 0
+
+    plan = run_loop(create_plan)
+    if not settings.history.retention_s:
+        print_stderr("the history is disabled, so delayed tasks are kept, and --name matches nothing")
+    if plan.count and not yes:
+        what = f"about {count_of(plan.count, 'task')} in {', '.join(plan.ready)}"
+        if not sys.stdin.isatty():
+            raise ConfigError(f"cannot ask for confirmation without a terminal; use --yes to cancel {what}")
+        typer.confirm(f"Permanently cancel {what}?", abort=True, err=True)
+    run_main(run_plan)

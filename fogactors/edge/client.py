@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import anyio
 from msgspec import Struct, convert, json, msgpack
-from msgspec.structs import replace
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S
@@ -138,7 +138,10 @@ async def read_uplink(store: Store) -> UplinkStatus | None:
 
 async def _central_status(store: Store, task_id: str) -> TaskStatus:
     reply = await ask_relay(store, Where(task_id))
-    return json.decode(reply, type=TaskStatus)
+    status = json.decode(reply, type=TaskStatus)
+    if status.due is not None:  # The gateway does not send this state, because a 0.3 site cannot decode it.
+        return replace(status, state="scheduled")
+    return status
 
 
 class OffloadTracker(Tracker):

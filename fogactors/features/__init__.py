@@ -9,6 +9,7 @@
 | `limits` | Concurrency limits, rate limits and unique tasks |
 | `schedules` | Cron expressions and intervals |
 | `actors` | Durable actors |
+| `history` | Searches of the task history |
 
 Start reading at `worker`, which lists the components that features add to workers and reapers, and then at `steps`, the
 smallest feature. `client` lists the components that every process needs. `access` lists the features' Redis

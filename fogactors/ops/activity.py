@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
-from fogactors.ops.redaction import Redactor
+from fogactors.features.history.redaction import Redactor
 from fogactors.tasks.requests import Activity
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ControlReply

@@ -21,6 +21,7 @@ from fogactors.store.client import Store
 from fogactors.store.groups import PLACEMENTS
 from fogactors.store.holds import holder_key
 from fogactors.store.results import CANCELLED
+from fogactors.store.statuses import DELAYED
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskResult
 
@@ -45,8 +46,12 @@ def copy_plan(
         "tasks that hold results": (copier.copy_holds, read("KEYS", holder_key("*"))),
         "results": (copier.copy_result, read("KEYS", "fog:result:*")),
         "cancellations": (
-            copier.copy_cancellation,
+            partial(copier.copy_timed_member, CANCELLED),
             read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE"),
+        ),
+        "due times": (
+            partial(copier.copy_timed_member, DELAYED),
+            read("ZRANGE", DELAYED, source.database.now * 1000, "inf", "BYSCORE"),
         ),
         "idempotency keys": (copier.copy_key, read("KEYS", "fog:once:*")),
         "keys of unfinished unique tasks": (copier.copy_key, read("KEYS", "fog:unique:*")),
@@ -86,9 +91,10 @@ class _Copier:
                     await self._write("HSETNX", key, field, content)
             await self._write("PEXPIRE", key, ttl_ms, "NX")
 
-    async def copy_cancellation(self, member: bytes) -> None:
-        if expires := self._read("ZSCORE", CANCELLED, member):
-            await self._write("ZADD", CANCELLED, "NX", float(expires) + self._source.offset_s * 1000, member)
+    async def copy_timed_member(self, key: str, member: bytes) -> None:
+        """Copy a member of a sorted set whose scores are times in milliseconds."""
+        if expires := self._read("ZSCORE", key, member):
+            await self._write("ZADD", key, "NX", float(expires) + self._source.offset_s * 1000, member)
 
     async def copy_result(self, key: bytes) -> None:
         """Copy a result with `record`, which replaces results of earlier generations and notifies waiting clients."""

@@ -1,41 +1,23 @@
-"""Format times, numbers and JSON for the console and the CLI, and parse times that users enter."""
+"""Format times, numbers and JSON for the console and the CLI."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
-from contextvars import ContextVar
-from datetime import UTC, datetime, tzinfo
+from datetime import datetime
 from itertools import accumulate
 from typing import Final
 
 import msgspec
 
-from fogactors.errors import ConfigError
 from fogactors.tasks.payloads.references import describe
-from fogactors.util.text import printable_json
+from fogactors.util.moments import UNITS_S, local_zone
+from fogactors.util.text import MAX_JSON_DEPTH, printable_json
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import LimitBacklog, StoreMemory, UplinkReport
 
-MAX_DEPTH: Final = 32
-"""The maximum JSON nesting depth to process. Deep nesting is expensive, because the data is reparsed at each level."""
 MIN_LISTED_BYTES: Final = 1 << 16
 """The size below which a kind of data is omitted from the description of the store's memory."""
-local_zone: Final[ContextVar[tzinfo]] = ContextVar("fogactors time zone", default=UTC)
-"""The time zone in which times are shown and entered. The console sets it to that of each browser."""
-
-_UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
-
-
-def moment(text: str, now: float) -> float:
-    """Convert an age such as `15m`, or a date and time (in `local_zone`), to Unix time. Raises `ConfigError`."""
-    if match := re.fullmatch(r"(\d{1,9}) ?(d|h|min|m|s)", text.strip()):
-        return now - int(match[1]) * _UNITS_S[match[2]]
-    try:
-        parsed = datetime.fromisoformat(text.strip())
-    except ValueError:
-        raise ConfigError(f"invalid time {text!r}; use an age (15m, 2h, 3d) or a date (2030-01-31 14:00)") from None
-    return parsed.replace(tzinfo=parsed.tzinfo or local_zone.get()).timestamp()
 
 
 def unix(at: datetime | float) -> float:
@@ -57,7 +39,7 @@ def span(seconds: float | None) -> str:
     """Format a duration in the largest unit that fits, such as `40 ms` or `2.5 min`."""
     if seconds is None:
         return ""
-    for unit, unit_s in _UNITS_S.items():
+    for unit, unit_s in UNITS_S.items():
         if seconds >= unit_s:
             return f"{number(seconds / unit_s)} {unit}"
     return f"{number(max(0.0, seconds) / 0.001)} ms"
@@ -84,8 +66,8 @@ def limit_text(backlog: LimitBacklog) -> str:
 
 def _rate_text(interval_s: float) -> str:
     """Format the rate of one task per `interval_s`, using the shortest unit that fits at least one task."""
-    unit = next((unit for unit in ("s", "min", "h") if _UNITS_S[unit] >= interval_s), "d")
-    return f"{round(_UNITS_S[unit] / interval_s, 3):g}/{unit}"
+    unit = next((unit for unit in ("s", "min", "h") if UNITS_S[unit] >= interval_s), "d")
+    return f"{round(UNITS_S[unit] / interval_s, 3):g}/{unit}"
 
 
 def described(text: str) -> str:
@@ -97,7 +79,7 @@ def indented(text: str) -> str:
     """Pretty-print JSON. Invalid or too deeply nested JSON is returned unchanged."""
     brackets = re.findall(r"[][{}]", re.sub(r'"(?:[^"\\]|\\.)*+"?', "", text))
     depths = accumulate(1 if bracket in "[{" else -1 for bracket in brackets)
-    if max(depths, default=0) <= MAX_DEPTH:
+    if max(depths, default=0) <= MAX_JSON_DEPTH:
         with suppress(*BAD_VALUE):
             return printable_json(msgspec.json.format(text))
     return text

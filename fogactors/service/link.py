@@ -137,6 +137,7 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
         client = DirectClient(service.name, fog.submitter, session, store, stack, actors=sender)
         client.scheduler = fog.scheduler.client
         client.only_node = Node(NODE)
+        client.hidden_arguments = fog.settings.console.hide
         client.drain = drain
         with service.internals.connection.pinned():
             yield client
@@ -172,7 +173,7 @@ async def open_client(
 
             client = SiteClient(name, submitter, session, store, stack)
         else:
-            client = DirectClient(name, submitter, session, store, stack)
+            client = DirectClient(name, submitter, session, store, stack, hidden_arguments=settings.console.hide)
         if has_actors:
             from fogactors.features.actors.sender import Sender
 

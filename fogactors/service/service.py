@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from fogactors.features.actors.store import KeyPage
     from fogactors.features.flows.define import Flow
     from fogactors.features.flows.handle import FlowHandle
+    from fogactors.features.history.search import Moment, TaskSummary
     from fogactors.features.messaging.event import Event
     from fogactors.features.schedules.timing import TimingOptions
     from fogactors.runtime.config.settings import Settings
@@ -717,6 +718,46 @@ class Service:
             One handle for each node, by node name.
         """
         return await self.internals.submit_each(task, *args, **kwargs)
+
+    async def find_tasks(
+        self,
+        *,
+        name: TaskDef[..., Any] | str = "",
+        state: str = "",
+        since: Moment | None = None,
+        until: Moment | None = None,
+        text: str = "",
+        limit: int = 50,
+    ) -> list[TaskSummary]:
+        """Search the history for this service's tasks, as `fogactors task list` does.
+
+        The history can be about a second old. The first search reads all of it, and later ones read only new records.
+
+        Args:
+            name: A task, its name, or a pattern such as `shop.*`.
+            state: One of the states of `TaskSummary`, such as `failed`.
+            since: The earliest time of a task's latest record: an aware `datetime`, or an age such as
+                `timedelta(hours=2)` or `"2h"`.
+            until: The latest time of that record, in the same forms.
+            text: Words that must all appear in the ID, name, arguments or error. `key=value` matches an argument.
+            limit: The maximum number of tasks, up to 10,000. Defaults to 50.
+
+        Returns:
+            The matching tasks and flows, most recently updated first.
+
+        Raises:
+            ConfigError: An option is invalid, or the history is disabled.
+            StoreRejected: The store's user does not have the role `operator`.
+            StoreUnavailable: The store is unavailable.
+            UsageError: The service is not connected, or the caller is a child process or an actor's turn.
+        """
+        from fogactors.features.history.search import MAX_LIMIT, task_filter
+
+        if not 1 <= limit <= MAX_LIMIT:
+            raise ConfigError(f"limit must be from 1 to {MAX_LIMIT}, not {limit}; use `until` to read older tasks")
+        pattern = name.name if isinstance(name, TaskDef) else name
+        wanted = task_filter(pattern, state, since, until, text)
+        return await self.internals.use(lambda client: client.find_tasks(wanted, limit))
 
     async def nodes(self, label: str | None = None) -> list[Node]:
         """List the nodes that are running a worker for this service's tasks.

@@ -4,15 +4,19 @@ The number of running tasks is limited by the workers' capacity, but each worker
 Their statuses may therefore use only `WAITING_SHARE` of the memory. A status that does not fit is not stored, until a
 renewal finds room for it.
 
+No worker holds a delayed task, so its submitter records when it is due. These records may use `DELAYED_SHARE`.
+
 | Key | Type | Content |
 |---|---|---|
 | `fog:status:<task id>` | string | `<version> <JSON of a HeldTaskStatus>`; expires unless its worker renews it |
 | `fog:limit:statuses` | sorted set | The keys of the statuses of waiting tasks, scored by expiry time in milliseconds |
+| `fog:delayed` | sorted set | The IDs of delayed tasks, scored by due time in milliseconds |
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from fogactors.store.scripts import LuaScript
@@ -20,14 +24,20 @@ from fogactors.store.transport import Operations, transient, ttl_ms
 
 _PREFIX: Final = transient("fog:status:")
 WAITING: Final = transient("fog:limit:statuses")
+DELAYED: Final = "fog:delayed"
 
 UPDATE_BATCH: Final = 200
 """The maximum number of updates per request, so that no request blocks the store for long."""
 WAITING_SHARE: Final = 0.05
 STATUS_BYTES: Final = 900
 """The approximate memory that the status of a waiting task needs."""
+DELAYED_SHARE: Final = 0.05
+DELAYED_BYTES: Final = 300
+"""The approximate memory that the due time of a delayed task needs."""
 
 _UPDATE: Final = LuaScript("statuses/update")
+_SCHEDULE: Final = LuaScript("statuses/schedule")
+_DUE: Final = LuaScript("statuses/due")
 
 
 class StatusUpdate(NamedTuple):
@@ -72,3 +82,19 @@ class StatusStore(Operations):
             return None
         _version, _, body = stored.partition(b" ")
         return body
+
+    async def schedule(self, task_id: str, now: datetime, delay_s: float) -> None:
+        """Record that a task is due `delay_s` seconds after `now`. Nothing is stored if memory is low."""
+        await _SCHEDULE.run(
+            self.transport,
+            "record a task's due time",
+            task_id=task_id,
+            now_ms=int(now.timestamp() * 1000),
+            delay_ms=ttl_ms(delay_s),
+            durable=False,
+        )
+
+    async def due(self, task_id: str) -> datetime | None:
+        """Return the time that `schedule` has recorded for a task, which may be in the past."""
+        due_ms = await _DUE.run(self.transport, "read a task's due time", task_id=task_id, durable=False)
+        return None if due_ms is None else datetime.fromtimestamp(due_ms / 1000, UTC)

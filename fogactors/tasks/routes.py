@@ -55,6 +55,11 @@ class TaskRoutes(Struct, frozen=True):
         return tuple(queue for tier in self.tiers for queue in self.queues_of(tier))
 
     @property
+    def queue_patterns(self) -> tuple[str, ...]:
+        """The glob patterns that match the tier queues and the queues that are declared on demand."""
+        return (*self.queues, f"{WORK_PREFIX}{self.service}.*")
+
+    @property
     def topology(self) -> Topology | None:
         """The queues and bindings to declare on first use, or `None` if `fogactors topology apply` declares them."""
         if self.declared or self._uses_system_queues:

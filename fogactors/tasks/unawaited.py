@@ -12,7 +12,7 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from functools import wraps
+from functools import update_wrapper
 from types import FrameType
 from typing import Any, Final, TypeVar, cast
 
@@ -33,7 +33,6 @@ def must_await(alternative: str = "") -> Callable[[F], F]:
     """
 
     def decorate(method: F) -> F:
-        @wraps(method)
         def checked(*args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
             coroutine = method(*args, **kwargs)
             check = _current.get()
@@ -46,7 +45,7 @@ def must_await(alternative: str = "") -> Callable[[F], F]:
             inspect.markcoroutinefunction(checked)
         else:  # In Python 3.11, this flag does not affect how the function runs.
             checked.__code__ = checked.__code__.replace(co_flags=checked.__code__.co_flags | inspect.CO_COROUTINE)
-        return cast("F", checked)
+        return cast("F", update_wrapper(checked, method))
 
     return decorate
 

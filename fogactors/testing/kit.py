@@ -441,6 +441,7 @@ async def fog(
     intensity: Intensity = Intensity(max_restarts=20),  # noqa: B008
     max_body: int | None = None,
     skip_delays: bool = True,
+    history: bool = False,
     seed: int = 0,
     start: datetime | None = None,
     service: str = "",
@@ -471,6 +472,7 @@ async def fog(
             `[bus] max_body_bytes`.
         skip_delays: Whether the clock skips delays automatically, which is the default. If false, delays elapse in
             real time unless the test calls `Fog.advance`.
+        history: Whether to record the task history, which `Service.find_tasks` requires. Defaults to false.
         seed: The random seed for restart jitter.
         start: The clock's initial date and time. Defaults to the current time.
         service: The name of the service that owns the tasks and `schedules`.
@@ -508,6 +510,8 @@ async def fog(
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
     url = register_broker(broker)
     settings = _in_memory(project, url, tiers, executor["payloads"])
+    if history:
+        settings = structs.replace(settings, history=HistoryConfig())
 
     async with broker.running(), connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
         # The kit runs a service's tasks on the tier queues, so they need the limit of a service's queues.
@@ -532,7 +536,7 @@ async def fog(
         routes = TaskRoutes(Tiers(tiers).names, service=service)
 
         def configure(tier: str) -> ExecutorConfig:
-            config = ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor)
+            config = ExecutorConfig(node=NODE, tier=tier, now=clock.now, history=history, timings=timings, **executor)
             if not service:
                 return config
             # The largest worker also runs the tasks that would need a larger or labeled node in a real installation.
@@ -622,6 +626,7 @@ def _in_memory(project: Settings, url: str, tiers: tuple[Tier, ...], payloads: A
         exchanges=project.exchanges,
         queues=project.queues,
         policies=project.policies,
+        console=project.console,
         history=HistoryConfig(retention_s=0.0),
     )
 

@@ -10,6 +10,8 @@ import json
 from collections.abc import Callable, Iterable
 from typing import Final
 
+MAX_JSON_DEPTH: Final = 32
+"""The maximum JSON nesting depth to process. Deep nesting is expensive, because the data is reparsed at each level."""
 MAX_LISTED: Final = 5
 
 

@@ -187,6 +187,8 @@ _EXECUTE: Final = (
     *_HEARTBEATS,
 )
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
+_DELAY: Final = "~fog:delayed +pttl +zcard +zcount +zscore +pexpire +unlink +zadd +zremrangebyrank"
+"""The commands for the due times of delayed tasks. None of them can list task IDs."""
 _CLAIM: Final = "~fog:once:* +get +type +set"
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
@@ -205,7 +207,7 @@ _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL, CANCELLATIONS),
     read=(REPLIES,),
     control=True,
-    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, "~fog:status:* +get"),
+    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _DELAY, "~fog:status:* +get"),
 )
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
@@ -287,7 +289,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES),
         declares=_WORKER_PREFIXES,
         control=True,
-        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _PLACEMENTS, _READ_SITES),
+        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _DELAY, _PLACEMENTS, _READ_SITES),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(

@@ -466,8 +466,13 @@ async def test_purge_frees_budget(tmp_path):
 
 async def test_delayed_task_waits_at_center(tmp_path):
     async with Network.open(tmp_path) as net, net.worker(), net.running_site():
-        await net.echo.options(delay_s=5000).submit(1)
+        handle = await net.echo.options(delay_s=5000).submit(1)
         await eventually(lambda: net.queued("retry.4096"))
+
+        async def is_scheduled() -> bool:
+            return (await handle.status()).state == "scheduled"
+
+        await eventually(is_scheduled)
 
 
 async def drain_with_correct_clock(net: Network, machine: Machine) -> None:

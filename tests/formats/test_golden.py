@@ -20,7 +20,14 @@ from tests.formats.structs import REQUIRED, describe_structs, described_classes
 SOURCE = Path(fogactors.__file__).parent
 FILES = ("structs.txt", "records.txt")
 
-RETIRED: set[str] = set()
+RETIRED = {
+    # These structs are now dataclasses, which are also encoded as objects.
+    "cancellation: object",
+    "task_status: object",
+    # The state `scheduled` was added. Only gateways send a status to another version, and they never send this state.
+    "task_status.state: 'cancelled' | 'expired' | 'failed' | 'succeeded' | 'worker_lost' | 'queued or unknown' | "
+    "'result_expired' | 'running' | 'waiting' (required)",
+}
 """The lines of released golden files that no longer apply. Explain why each change is compatible."""
 
 PRIVATE = (

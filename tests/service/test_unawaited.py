@@ -37,14 +37,14 @@ async def on_paid(event: Event) -> None:
 
 
 def submit_and_skip() -> None:
-    receipt.submit()  # pyright: ignore[reportUnusedCoroutine]
+    receipt.submit()
     raise Skip
 
 
 MISTAKES = {
     "submit": lambda: receipt.submit(),
     "submit on the service": lambda: shop.submit(receipt),
-    "submit and use the handle": lambda: receipt.submit().id,  # pyright: ignore[reportAttributeAccessIssue]
+    "submit and use the handle": lambda: receipt.submit().id,
     "submit and skip": submit_and_skip,
     "submit a flow": lambda: chain(receipt.call()).submit(),
     "submit_many": lambda: shop.submit_many([receipt.call()]),

@@ -356,6 +356,7 @@ FEATURES = [
         call("actor_inspection.resume", address, one(b"{}"), one(b'{"skip":true}')),
     ],
     [call("statuses.update", st.lists(status, max_size=3), seconds), call("statuses.get", task)],
+    [call("statuses.schedule", task, one(AT, AT + timedelta(days=1)), seconds), call("statuses.due", task)],
     [
         call("limits.acquire", permit),
         call("limits.renew", permit),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from datetime import UTC, datetime
 
 import anyio
@@ -14,6 +15,8 @@ from msgspec.structs import replace
 from fogactors.errors import StoreRejected
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.store import FlowStore
+from fogactors.features.history.index import TaskFilter
+from fogactors.features.history.search import TaskSearch
 from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.schedules.store import ScheduleStore
@@ -308,3 +311,18 @@ async def test_recording_role_can_mark_submission_as_finished(walled: AclRedis, 
         await recorder.record(replace(RESULT, task_id=start.task_id, submission="mine"))
         await worker.record(replace(RESULT, task_id=start.task_id, generation=1, submission="other"))
         assert await worker.claim_attempt(replace(start, start="n:b"), ttl_s=60, limit_s=30) == ("finished", 0)
+
+
+async def test_operator_may_search_the_history_but_a_submitter_may_not(walled: AclRedis):
+    async with client(walled.url_of("operator")) as store, aclosing(TaskSearch(store, ())) as search:
+        assert await search.find(TaskFilter(name="missing"), AT, 1) == []
+    async with client(walled.url_of("task-submitter")) as store, aclosing(TaskSearch(store, ())) as search:
+        with pytest.raises(StoreRejected, match="operator"):
+            await search.find(TaskFilter(), AT, 1)
+
+
+async def test_submitter_may_record_and_read_due_times(walled: AclRedis):
+    async with client(walled.url_of("task-submitter")) as store:
+        await store.statuses.schedule("past", AT, 60)
+        await store.statuses.schedule("future", AT.replace(hour=1), 60)
+        assert await store.statuses.due("future") == AT.replace(hour=1, minute=1)

@@ -45,6 +45,7 @@ ALLOWED = {
     },
     "fog:finished:0": {RECORDERS: "hget hmget hset pexpire unlink"},
     "fog:status:a": {HOLDERS: "del get set", SUBMITTERS: "get"},
+    "fog:delayed": {f"{SUBMITTERS} task-worker": "pexpire pttl unlink zadd zcard zcount zremrangebyrank zscore"},
     "fog:attempt:0:a": {
         RECORDERS: "pexpire pttl unlink",
         EXECUTORS: "del get sadd scard set sismember srem type",

@@ -151,7 +151,7 @@ async def test_cancelled_pending_and_delayed_tasks_never_run(fog):
     async with ticking(fog) as it, connected(fog.services) as bus:
         pending = await it.submit("once")
         delayed = await it.submit("once", not_before=datetime.now(UTC) + timedelta(seconds=3))
-        assert [(await handle.status()).state for handle in (pending, delayed)] == ["queued or unknown"] * 2
+        assert [(await handle.status()).state for handle in (pending, delayed)] == ["queued or unknown", "scheduled"]
         for handle in (pending, delayed):
             await cancelled(handle, "not held")
         await it.executor()
@@ -237,8 +237,8 @@ async def test_commands_report_unavailable_broker_and_fall_back_to_redis(fog):
         quick = {"services": elsewhere, "BUS__BOOT_WAIT_S": "1"}
         found = await fog.run("task", "status", done.id, **quick)  # This lookup needs only the store.
         assert (found.code, found.err) == (0, "")
-        unknown = await fog.run("task", "status", waiting.id, **quick)
-        assert (unknown.code, unknown.out) == (0, f"{waiting.id}: queued or unknown\n")
+        unknown = await fog.run("task", "status", "a-1", **quick)
+        assert (unknown.code, unknown.out) == (0, "a-1: queued or unknown\n")
         cancelled = await fog.run("task", "cancel", waiting.id, **quick)
         assert (cancelled.code, cancelled.out, len(cancelled.said)) == (3, "", 1)
         assert cancelled.err == Mentions(waiting.id, "cancelled", "executors")

@@ -62,10 +62,10 @@ async def test_long_task_appears_in_history_while_running():
         await system.submit(fog_tasks.hold, "a")
 
         async def is_written():
-            return bool(await records(system.store))
+            return any(each.state == "running" for each in await records(system.store))
 
         await eventually(is_written, "a record")
-    assert [each.state for each in await records(system.store)] == ["running", "handed_back"]
+    assert [each.state for each in await records(system.store) if each.worker] == ["running", "handed_back"]
 
 
 @pytest.mark.virtual_time
@@ -73,7 +73,7 @@ async def test_every_write_includes_the_running_tasks():
     async with fog(history=True, drain_s=0.01, timings=Timings(executor_tick_s=10)) as system:
         await system.submit(fog_tasks.hold, "a")
         await anyio.sleep(1.5 * WRITE_EVERY_S)
-        assert [record.state for record in await records(system.store)] == ["running"]
+        assert [record.state for record in await records(system.store) if record.worker] == ["running"]
 
 
 async def test_newest_records_are_buffered_during_store_outage():

@@ -44,6 +44,7 @@ from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.runtime.connect import tiers_of
 from fogactors.store.results import duplicate_result
 from fogactors.store.sites import SUBSCRIPTIONS
+from fogactors.tasks.client.tracker import record_due_time
 from fogactors.tasks.interception import relayed
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import find_references, has_references
@@ -265,6 +266,8 @@ class SiteSubmissions:
         # If the task is not due yet, the executor that receives it delays it.
         message = Message(encode(task), type="task", correlation_id=task.correlation_id, priority=_level(task))
         await self._center.bus.publish(TASK_QUEUES, task.origin or "", message)
+        if task.wait_s:
+            await record_due_time(self._store, task.id, self._store.clock.now(), task.wait_s)
 
     async def _publish_unique(self, task: TaskMessage, item: Item) -> None:
         """Publish a task unless its key is held, or was held by a task that was in the backlog at the same time."""

@@ -16,11 +16,11 @@ from msgspec import Raw
 
 from fogactors.errors import ConfigError, FlowNotResumable, FogError, ScheduleError, TaskResultError, leaves
 from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.features.history.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.ops.console.monitor import DeadLetterFilter, Monitor
 from fogactors.ops.console.pages import Query, parsed
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
-from fogactors.ops.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter

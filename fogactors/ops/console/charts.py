@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from fogactors.features.history.index import BUCKET_S, Row
 from fogactors.ops.console.monitor import CHARTED, Monitor
-from fogactors.ops.index import BUCKET_S, Row
 
 POINTS: Final = 90
 

@@ -21,13 +21,12 @@ from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, Enough
 from fogactors.errors import FogError, StoreError, leaves
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.history.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
+from fogactors.features.history.redaction import Redactor
 from fogactors.ops.console.system_map import Group, SystemMap, groups_of, map_of
 from fogactors.ops.console.task_stream import RunningTasks
 from fogactors.ops.dlq import Selection, find
-from fogactors.ops.formats import moment
-from fogactors.ops.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.ops.queues import QueueState
-from fogactors.ops.redaction import Redactor
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.config.settings import Settings
@@ -37,6 +36,7 @@ from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.util.clock import loop_time
+from fogactors.util.moments import moment
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ClusterChange, Command, Reason, Text
 

@@ -16,6 +16,7 @@ from starlette.exceptions import HTTPException
 from fogactors.errors import BusError, ConfigError, StoreError, WireError
 from fogactors.features.actors.store import is_outbox
 from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.features.history.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.ops.activity import activity_of
 from fogactors.ops.actors import list_keys, no_actor, report
@@ -24,7 +25,6 @@ from fogactors.ops.console.monitor import DeadLetterFilter, Monitor
 from fogactors.ops.console.task_stream import StreamFilter, read_stream
 from fogactors.ops.console.timeline import Axis, Lane, group_bars_of, lane_of
 from fogactors.ops.dlq import Operator, task_of
-from fogactors.ops.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.ops.problems import Area
 from fogactors.ops.queues import unfolded
 from fogactors.ops.trees import trees_by_process

@@ -33,16 +33,17 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, PayloadLost, StoreError
+from fogactors.features.history.index import FINAL_STATES, ROWS
 from fogactors.ops import formats
 from fogactors.ops.console import actions, pages
 from fogactors.ops.console.access import Access, relative_url
 from fogactors.ops.console.monitor import Monitor
 from fogactors.ops.console.pages import Query, Values, View
 from fogactors.ops.formats import backlog_text, count_of, memory_text, offloaded_text
-from fogactors.ops.index import FINAL_STATES, ROWS
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.problems import problems_with_areas
 from fogactors.util.clock import loop_time
+from fogactors.util.moments import local_zone
 from fogactors.util.text import printable
 
 HERE: Final = Path(__file__).parent
@@ -162,7 +163,7 @@ class ConsoleApp:
         async def in_local_time(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "http":
                 with suppress(KeyError, ValueError, OSError):  # Without a valid cookie, times are in UTC.
-                    formats.local_zone.set(ZoneInfo(Request(scope).cookies["fog_zone"]))
+                    local_zone.set(ZoneInfo(Request(scope).cookies["fog_zone"]))
             await guarded(scope, receive, send)
 
         return in_local_time
@@ -186,7 +187,7 @@ class ConsoleApp:
             "query": request.query_params,
             "snapshot": snapshot,
             "problems": problems_with_areas(snapshot) if snapshot else [],
-            "zone": formats.local_zone.get(),
+            "zone": local_zone.get(),
             "error": "",
             "form": {},
             **values,

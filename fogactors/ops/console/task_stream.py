@@ -21,9 +21,9 @@ from typing import Annotated, Final, Literal, NamedTuple
 import anyio.to_thread
 from msgspec import Meta
 
+from fogactors.features.history.index import ROWS, Index, Paged, Row
 from fogactors.ops.console.timeline import tick_interval
 from fogactors.ops.formats import clock
-from fogactors.ops.index import ROWS, Index, Paged, Row
 from fogactors.tasks.history import WRITE_EVERY_S
 from fogactors.wire.messages import Text
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fogactors.ops.index import FINAL_STATES, Row
+from fogactors.features.history.index import FINAL_STATES, Row
 
 if TYPE_CHECKING:
     from fogactors.features.flows.model import StepStatus

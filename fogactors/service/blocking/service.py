@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from fogactors.features.actors.define import Durable
     from fogactors.features.actors.store import KeyPage
     from fogactors.features.flows.define import Flow
+    from fogactors.features.history.search import Moment, TaskSummary
     from fogactors.features.messaging.event import Event
     from fogactors.service.internals import ServiceInternals
     from fogactors.service.nodes import Node
@@ -211,6 +212,34 @@ class BlockingService(Facade["Service"]):
                 with suppress(FogError):
                     self.run_in_loop(lambda _: batches.aclose())
             raise
+
+    def find_tasks(
+        self,
+        *,
+        name: TaskDef[..., Any] | str = "",
+        state: str = "",
+        since: Moment | None = None,
+        until: Moment | None = None,
+        text: str = "",
+        limit: int = 50,
+    ) -> list[TaskSummary]:
+        """Search the history for the service's tasks. See `Service.find_tasks`.
+
+        Args:
+            name: A task, its name, or a pattern such as `shop.*`.
+            state: One of the states of `TaskSummary`, such as `failed`.
+            since: The earliest time of a task's latest record: an aware `datetime`, or an age such as
+                `timedelta(hours=2)` or `"2h"`.
+            until: The latest time of that record, in the same forms.
+            text: Words that must all appear in the ID, name, arguments or error. `key=value` matches an argument.
+            limit: The maximum number of tasks, up to 10,000. Defaults to 50.
+
+        Returns:
+            The matching tasks and flows, most recently updated first.
+        """
+        return self.run_in_loop(
+            lambda service: service.find_tasks(name=name, state=state, since=since, until=until, text=text, limit=limit)
+        )
 
     def nodes(self, label: str | None = None) -> list[Node]:
         """List the nodes that are running a worker for the service's tasks. See `Service.nodes`.

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from fogactors.features.flows.define import Flow
     from fogactors.features.flows.model import FlowState, ResultPage, StepStatus
     from fogactors.features.flows.submit import FlowSubmission
+    from fogactors.features.history.index import TaskFilter
+    from fogactors.features.history.search import TaskSummary
     from fogactors.features.schedules.manage import ScheduleClient
     from fogactors.service.nodes import Node
     from fogactors.tasks.client.handle import Handle
@@ -144,6 +146,10 @@ class Client:
     def schedules(self) -> ScheduleClient:
         """Return the client that manages schedules."""
         raise self.rejection("manage schedules")
+
+    async def find_tasks(self, wanted: TaskFilter, limit: int) -> list[TaskSummary]:
+        """Search the history. See `Service.find_tasks`."""
+        raise self.rejection("search the history")
 
     async def nodes(self, label: str | None) -> list[Node]:
         """Return the nodes that run the service. See `Service.nodes`."""

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from fogactors.features.flows.model import FlowState, ResultPage, StepStatus
     from fogactors.features.flows.relayed import FlowOutline
     from fogactors.features.flows.submit import FlowSubmission, FlowSubmitter
+    from fogactors.features.history.index import TaskFilter
+    from fogactors.features.history.search import TaskSearch, TaskSummary
     from fogactors.features.schedules.manage import ScheduleClient
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
@@ -65,6 +67,7 @@ class DirectClient(Client):
         actors: The sender for the service's durable actors, if it has any.
         scheduler: The client for schedules. By default, it is created on first use.
         only_node: The node that runs every task, if the whole system runs in this process.
+        hidden_arguments: The value of `[console] hide`.
         drain: A function that waits for the work running in this process, if it has workers.
         check: A function that raises an error if the client must not accept new work.
     """
@@ -77,6 +80,7 @@ class DirectClient(Client):
     actors: Sender | None = None
     scheduler: ScheduleClient | None = None
     only_node: Node | None = None
+    hidden_arguments: tuple[str, ...] = ()
     drain: Callable[[], Awaitable[None]] | None = None
     check: Callable[[], None] = lambda: None
     _events: messaging.EventBus | None = None
@@ -224,6 +228,24 @@ class DirectClient(Client):
         if self.scheduler is None:
             self.scheduler = ScheduleClient(self.store)
         return self.scheduler
+
+    @cached_property
+    def _search(self) -> TaskSearch:
+        from fogactors.features.history.search import TaskSearch
+
+        search = TaskSearch(self.store, self.hidden_arguments)
+        self.stack.push_async_callback(search.aclose)
+        return search
+
+    async def find_tasks(self, wanted: TaskFilter, limit: int) -> list[TaskSummary]:
+        components = self.submitter.components
+        if components.history is None:
+            raise ConfigError(
+                "cannot search for tasks without a history; use `fogactors up` or Redis with [history] retention_s "
+                "above 0, or `testing(history=True)` in a test"
+            )
+        await self.submitter.write_history()  # The caller expects to find the tasks that it has just submitted.
+        return await self._search.find(wanted, components.now(), limit, components.routes.queue_patterns)
 
     async def nodes(self, label: str | None) -> list[Node]:
         if self.only_node is not None:

@@ -22,6 +22,8 @@ from fogactors.wire.ids import FLOW
 from fogactors.wire.operations import FlowRequest
 
 if TYPE_CHECKING:
+    from fogactors.features.history.index import TaskFilter
+    from fogactors.features.history.search import TaskSummary
     from fogactors.features.schedules.manage import ScheduleClient
 
 R = TypeVar("R")
@@ -91,6 +93,9 @@ class SiteClient(DirectClient):
 
     def schedules(self) -> ScheduleClient:
         raise self.rejection("manage its schedules")
+
+    async def find_tasks(self, wanted: TaskFilter, limit: int) -> list[TaskSummary]:
+        raise self.rejection("search its history")
 
     async def nodes(self, label: str | None) -> list[Node]:
         raise self.rejection("list its nodes")

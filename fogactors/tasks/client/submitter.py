@@ -34,7 +34,7 @@ from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.reader import ResultReader
-from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.client.tracker import Tracker, record_due_time
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.interception import sending
@@ -85,6 +85,7 @@ class SubmitterComponents(Struct, frozen=True):
     result_ttl_s: float
     history: HistoryWriter | None
     timings: Timings
+    routes: TaskRoutes
     route: Callable[[TaskMessage], TaskMessage]
     prepare: Callable[[str], Awaitable[None]]
 
@@ -180,6 +181,7 @@ class Submitter:
             result_ttl_s=result_ttl_s,
             history=self._history,
             timings=timings,
+            routes=self._routes,
             route=self._route_stored,
             prepare=self._placements.prepare,
         )
@@ -532,14 +534,21 @@ class Submitter:
                 # If this client does not share a clock with the workers, let the broker enforce the deadline.
                 expires_s = deadline_s if task.deadline is None and not task.wait_s else None
                 await self._publish(task, expires_s)
+                if task.wait_s:
+                    await self._record_due_time(task)
                 return task.id
 
             task_id = await self._publish_once(task)
-            if task_id != task.id and not task.may_be_duplicate and has_references(task.args):
+            if task_id == task.id:
+                await self._record_due_time(task)
+            elif not task.may_be_duplicate and has_references(task.args):
                 await self._payloads.release(task.id)
             if outgoing is not None:
                 outgoing.id = task_id
             return task_id
+
+    async def _record_due_time(self, task: TaskMessage) -> None:
+        await record_due_time(self._store, task.id, self._now(), self._delay_s(task))
 
     async def _reuse_id(self, task: TaskMessage) -> None:
         """Prepare a task whose ID the application chose, and which an earlier task may therefore have had."""

@@ -1,9 +1,9 @@
 """Task status lookup and cancellation.
 
-The store holds the results of finished tasks, and the statuses that executors report for unfinished ones. A task that
-has neither is queued, delayed or nonexistent, unless the store remembers that it has finished. The client asks the
-executors for a status in only two cases: the store cannot be read, or the store has no status for the task and is
-rejecting writes.
+The store holds the results of finished tasks, the statuses that executors report for unfinished ones, and the due times
+of delayed ones. Any other task is queued or nonexistent, unless the store remembers that it has finished. The client
+asks the executors for a status in only two cases: the store cannot be read, or the store has no status for the task and
+is rejecting writes.
 
 A cancellation is sent to all executors, because any of them may receive the task later. The broker also keeps it for
 executors that start during a store outage.
@@ -13,18 +13,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
 import anyio
 import msgspec
-from msgspec import Struct
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
+from fogactors.store.breaker import within
 from fogactors.store.results import RESULT_PREFIX, holder_of
+from fogactors.tasks.client.check import OPTIONAL_REQUEST_S
 from fogactors.tasks.client.hooks import ClientHooks, ResultHooks
 from fogactors.tasks.history import records_of_task
 from fogactors.tasks.requests import CENTER, HeldTaskStatus
@@ -32,6 +34,7 @@ from fogactors.util.clock import loop_time, utc_now
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW, REVOCATION
 from fogactors.wire.messages import UTC, Command, ControlReply, ErrorInfo, TaskResult, TaskState
+from fogactors.wire.topology import RETRY_STEPS_S
 
 REREAD_S: Final = 0.2
 """How often to read the store while waiting for a task's status to appear, in seconds."""
@@ -46,7 +49,8 @@ NOT_HELD: Final = (
 )
 
 
-class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Cancellation:
     """The outcome of a request to cancel a task.
 
     Attributes:
@@ -66,13 +70,15 @@ class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
     note: str = ""
 
 
-class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """The status of a task.
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TaskStatus:
+    """The status of a task. It is a dataclass, so a FastAPI endpoint can return it.
 
     Attributes:
         task_id: The ID of the task.
-        state: `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`, `cancelled`,
-            `expired` or `worker_lost`. `waiting` means that a worker has received the task but has not started it.
+        state: `scheduled`, `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`,
+            `cancelled`, `expired` or `worker_lost`. `scheduled` means that the task was submitted with a delay that
+            has not elapsed. `waiting` means that a worker has received the task but has not started it.
             The final state `result_expired` means that the task has finished, and that neither its result nor a
             readable record in the history remains.
         name: The name of the task, or an empty string if it is not known.
@@ -82,10 +88,11 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         progress: The most recent progress that the task reported, from 0 to 1, or `None`.
         note: The description that the task reported with its progress.
         error: The type and message of the exception with which the task failed, or an empty string.
+        due: When a `scheduled` task may start, in UTC. It is `None` in other states.
     """
 
     task_id: str
-    state: TaskState | Literal["running", "waiting", "queued or unknown", "result_expired"]
+    state: TaskState | Literal["running", "waiting", "scheduled", "queued or unknown", "result_expired"]
     name: str = ""
     worker: str | None = None
     attempts: int = 0
@@ -93,6 +100,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     progress: float | None = None
     note: str = ""
     error: str = ""
+    due: UTC | None = None
 
     @property
     def is_finished(self) -> bool:
@@ -269,9 +277,19 @@ class Tracker:
         body = await self._store.statuses.get(task_id)
         if body is not None:
             return _unfinished(task_id, decode(body, HeldTaskStatus))
-        if record is None and await self.has_expired(task_id):
+        if record is not None:
+            return None
+        if await self.has_expired(task_id):
             return await self._status_in_history(task_id)
-        return None
+        return await self._delayed_status(task_id)
+
+    async def _delayed_status(self, task_id: str) -> TaskStatus | None:
+        due = await self._store.statuses.due(task_id)
+        if due is None or due <= self._now():
+            return None
+        if await self._store.has_cancelled([(task_id, 0)]):  # A cancellation outlives its result.
+            return TaskStatus(task_id=task_id, state="cancelled", note=EXPIRED)
+        return TaskStatus(task_id=task_id, state="scheduled", due=due)
 
     async def _status_in_history(self, task_id: str) -> TaskStatus:
         """Return the status of a task whose result has expired. Only an operator's store user may read the history."""
@@ -342,6 +360,13 @@ class Tracker:
             if held is not None:
                 return held
         return None
+
+
+async def record_due_time(store: Store, task_id: str, now: datetime, delay_s: float) -> None:
+    """Make a delayed task report `scheduled`. Store errors are ignored, because the task is already published."""
+    if delay_s >= RETRY_STEPS_S[0] and store.is_shared:
+        with suppress(StoreError):
+            await within(store.round_trip.extend(OPTIONAL_REQUEST_S), store.statuses.schedule(task_id, now, delay_s))
 
 
 async def has_expired(store: Store, hooks: Sequence[ResultHooks], task_id: str) -> bool:

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
+from fogactors.features.history.index import Index, TaskFilter
+from fogactors.features.history.redaction import Redactor
 from fogactors.ops.formats import indented
-from fogactors.ops.index import Index, TaskFilter
-from fogactors.ops.redaction import Redactor
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record
 from fogactors.wire.messages import ErrorInfo

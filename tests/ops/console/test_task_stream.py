@@ -2,8 +2,8 @@
 
 import pytest
 
+from fogactors.features.history.index import ROWS, Index
 from fogactors.ops.console.task_stream import MAX_RUNS, RunningTasks, StreamFilter, read_stream
-from fogactors.ops.index import ROWS, Index
 from tests.ops.console.test_index import HIDER, NOW, add, record
 
 pytestmark = pytest.mark.asyncio

@@ -3,8 +3,8 @@
 import pytest
 
 from fogactors.features.flows.model import StepStatus
+from fogactors.features.history.index import ROWS, StepFilter
 from fogactors.ops.console.timeline import Axis, Bar, lane_of
-from fogactors.ops.index import ROWS, StepFilter
 from tests.ops.console.test_index import NOW, add, index, record
 
 __all__ = ["index"]

@@ -188,7 +188,7 @@ def test_queued_tasks_can_be_cancelled_and_deduplicated_by_key(backend: Blocking
         assert one.cancel().state == "cancelled"
         later = queue.submit("work", 3, delay=60)
         assert queue.size() == 1
-        assert later.status().state == "queued or unknown"
+        assert later.status().state == "scheduled"
 
 
 @pytest.mark.services

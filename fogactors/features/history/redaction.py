@@ -11,8 +11,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from fogactors.ops.formats import MAX_DEPTH
 from fogactors.tasks.payloads.references import has_references
+from fogactors.util.text import MAX_JSON_DEPTH
 from fogactors.wire.binary import join_json, split_json
 from fogactors.wire.calls import BAD_VALUE
 
@@ -97,7 +97,7 @@ class Redactor:
             yield from (str(value), repr(value).strip("'\""))
 
     def _masked(self, task: str, raw: bytes, depth: int = 0) -> bytes:
-        if depth > MAX_DEPTH:  # Limit memory use, because each nesting level copies the data.
+        if depth > MAX_JSON_DEPTH:  # Limit memory use, because each nesting level copies the data.
             raise RecursionError
         parts = split_json(raw)
         for key, part in parts.items():

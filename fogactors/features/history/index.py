@@ -19,11 +19,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from fogactors.errors import ConfigError
-from fogactors.ops.formats import moment
-from fogactors.ops.redaction import Redactor
+from fogactors.features.history.redaction import Redactor
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record, State, records_of
 from fogactors.tasks.requests import CENTER
+from fogactors.util.moments import moment
 from fogactors.wire.calls import brief
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskState, Text
@@ -48,7 +48,7 @@ SETTLE_S: Final = 30.0
 
 FINAL_STATES: Final[tuple[str, ...]] = get_args(TaskState)
 FAILURES: Final = ("failed", "expired", "worker_lost")
-STATES: Final[tuple[str, ...]] = (*get_args(State), "unknown")
+STATES: Final[tuple[str, ...]] = ("scheduled", *get_args(State), "unknown")
 
 _SCHEMA: Final = """
 PRAGMA journal_mode = MEMORY;
@@ -148,6 +148,11 @@ _WRITERS: Final = """
 SELECT worker, writer, min(at) AS first_at, max(at) AS last_at FROM attempts WHERE writer GROUP BY writer
 """
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
+# A flow has no queue, so it is selected by the queues of its steps.
+_IN_QUEUES: Final = """EXISTS (
+SELECT 1 FROM json_each(?) AS pattern WHERE tasks.queue GLOB pattern.value OR tasks.queue IS NULL
+    AND EXISTS (SELECT 1 FROM tasks AS step WHERE step.parent = tasks.id AND step.queue GLOB pattern.value)
+)"""
 
 
 class Paged(Struct, frozen=True, omit_defaults=True):
@@ -170,7 +175,7 @@ class TaskFilter(Paged, frozen=True):
     name: Text = ""
     queue: Text = ""
     parent: Text = ""
-    state: Literal["", State, "unknown"] = ""
+    state: Literal["", "scheduled", State, "unknown"] = ""
     since: Text = ""
     until: Text = ""
     sort: Literal["newest", "oldest", "longest"] = "newest"
@@ -365,6 +370,12 @@ class Index:
         query = "UPDATE tasks SET state = 'cancelled', rank = 2 WHERE id = ? AND generation <= ? AND rank < 2"
         await self._run(lambda: self._db.executemany(query, generations.items()))
 
+    async def mark_scheduled(self, now: float) -> None:
+        """Mark queued tasks as `scheduled` until they are due."""
+        change = "UPDATE tasks SET state = ? WHERE rank < 2 AND state = ?"
+        await self._rows(f"{change} AND due > ?", "scheduled", "queued", now)
+        await self._rows(f"{change} AND due <= ?", "queued", "scheduled", now)
+
     async def compare(
         self, now: float, running: Collection[str], crowded: Collection[str], empty: Collection[str]
     ) -> None:
@@ -389,13 +400,18 @@ class Index:
 
     # -- Queries
 
-    async def search(self, wanted: TaskFilter, now: float) -> list[Row]:
-        """Return one page of matching tasks."""
+    async def search(
+        self, wanted: TaskFilter, now: float, *, limit: int = ROWS, queues: Sequence[str] = ()
+    ) -> list[Row]:
+        """Return one page of matching tasks. If `queues` has patterns, a task's queue must match one of them."""
         where, values = wanted.where(now)
+        if queues:
+            where += f" AND {_IN_QUEUES}"
+            values.append(_array(queues))
         order = {"newest": "at DESC", "oldest": "at", "longest": "run_s DESC"}[wanted.sort]
         run_s = "CASE state WHEN 'running' THEN ? ELSE at END - started AS run_s"
-        query = f"SELECT *, {run_s} FROM tasks WHERE {where} ORDER BY {order} LIMIT {ROWS} OFFSET ?"
-        return await self._rows(query, now, *values, (wanted.page - 1) * ROWS)
+        query = f"SELECT *, {run_s} FROM tasks WHERE {where} ORDER BY {order} LIMIT ? OFFSET ?"
+        return await self._rows(query, now, *values, limit, (wanted.page - 1) * limit)
 
     async def counts(self, wanted: TaskFilter, now: float) -> dict[str, int]:
         """Return the number of matching tasks in each state, ignoring any state given in the filter."""

@@ -1,0 +1,199 @@
+"""Cancel the tasks that are waiting in queues. This module prints nothing.
+
+AMQP's `queue.purge` would leave handles, flows, unique keys and files waiting for outcomes that never arrive. Instead,
+each ready message is consumed, recorded as cancelled, and only then acknowledged, so an interrupted purge is safe.
+
+Delayed tasks share their queues with other services, and a queue cannot be filtered by task name. Such tasks are found
+in the history and cancelled by ID. A worker discards their messages when it receives them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import datetime
+from fnmatch import fnmatchcase
+from typing import Final
+
+import anyio
+
+from fogactors.bus.base import Bus, Delivery
+from fogactors.errors import BusUnavailable, ConfigError, StoreFull, WireError
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.history.index import TaskFilter
+from fogactors.features.history.search import TaskSearch, TaskSummary
+from fogactors.ops.queues import read_queues
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.connect import Clients
+from fogactors.store import Store
+from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.history import HistoryWriter
+from fogactors.wire.codec import decode
+from fogactors.wire.messages import TaskMessage, TaskResult
+
+BATCH: Final = 100
+"""The number of tasks to cancel concurrently."""
+IDLE_S: Final = 5.0
+"""The time in seconds without a delivery after which workers are assumed to have taken a queue's remaining tasks."""
+MAX_PRESSURE: Final = 0.85
+"""The `StoreMemory.pressure` at which a purge stops. Eviction starts at a lower value."""
+CLOSE_S: Final = 3.0
+_PENDING: Final = ("queued", "scheduled", "retrying", "crashed", "handed_back")
+
+
+@dataclass(frozen=True)
+class PurgePlan:
+    """The tasks that a purge will cancel.
+
+    Attributes:
+        at: The time of the plan. Tasks that are submitted later are kept.
+        ready: The number of messages to consume from each queue.
+        listed: The pending tasks in the history, by ID. They may include the ready ones.
+    """
+
+    at: datetime
+    ready: dict[str, int]
+    listed: dict[str, TaskSummary]
+
+    @property
+    def count(self) -> int:
+        """The estimated number of tasks."""
+        scheduled = sum(task.state == "scheduled" for task in self.listed.values())
+        return scheduled + max(sum(self.ready.values()), len(self.listed) - scheduled)
+
+
+async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") -> PurgePlan:
+    """Find the pending tasks of the queues that match `patterns`. If `name` is given, their names must match it.
+
+    Raises:
+        ConfigError: A pattern matches no task queue.
+    """
+    report = await read_queues(clients, patterns)
+    queues = [queue.name for queue in report.queues if queue.has_tasks]
+    for pattern in patterns:
+        if not any(fnmatchcase(queue, pattern) for queue in queues):
+            raise ConfigError(f"no task queue matches {pattern!r}; run `fogactors queues --all` to list the queues")
+
+    store = await clients.open_store()
+    bus = await clients.open_bus()
+    now = store.clock.now()
+    ready = dict.fromkeys(queues, 0)
+    if not name:
+        for queue in queues:  # The counts in the report can be several seconds old.
+            ready[queue] = (await bus.inspect(queue)).ready
+
+    listed: dict[str, TaskSummary] = {}
+    async with aclosing(TaskSearch(store, hidden=())) as search:
+        for state in _PENDING:
+            wanted = TaskFilter(name=name, state=state, until=now.isoformat())
+            for task in await search.find(wanted, now, sys.maxsize, queues):
+                listed[task.id] = task
+    return PurgePlan(now, ready, listed)
+
+
+class Purge:
+    """The execution of a `PurgePlan`.
+
+    Attributes:
+        cancelled: The number of tasks that have been cancelled so far.
+    """
+
+    def __init__(self, bus: Bus, store: Store, plan: PurgePlan, settings: Settings) -> None:
+        result_ttl_s = settings.store.result_ttl_s
+        self.cancelled = 0
+        self._bus = bus
+        self._store = store
+        self._plan = plan
+        self._result_ttl_s = result_ttl_s
+        self._remaining = dict(plan.listed)
+        self._has_history = settings.history.retention_s > 0
+        self._history = HistoryWriter(store)
+        self._tracker = Tracker(bus, store, CLIENT_HOOKS, result_ttl_s=result_ttl_s, now=store.clock.now)
+
+    async def run(self) -> None:
+        """Cancel the planned tasks. Raises `BusError` and `StoreError`, possibly in an exception group."""
+        try:
+            for queue, count in self._plan.ready.items():
+                if count:
+                    await self._drain(queue, count)
+            remaining = list(self._remaining.values())
+            for start in range(0, len(remaining), BATCH):
+                async with anyio.create_task_group() as group:
+                    for task in remaining[start : start + BATCH]:
+                        group.start_soon(self._cancel, task)
+        finally:
+            with anyio.move_on_after(CLOSE_S, shield=True):
+                await self._history.close()
+                await self._tracker.close()
+
+    async def _drain(self, queue: str, count: int) -> None:
+        """Examine the first `count` messages of a queue."""
+        inbox: asyncio.Queue[Delivery] = asyncio.Queue()
+        consumer = await self._bus.consume(queue, inbox.put_nowait, prefetch=min(count, BATCH))
+        try:
+            while count and (batch := await _next_batch(inbox, count)):
+                count -= len(batch)
+                await self._check_memory()
+                async with anyio.create_task_group() as group:
+                    for delivery in batch:
+                        group.start_soon(self._discard, delivery)
+                await self._history.write()
+            if not self._bus.is_open:
+                raise BusUnavailable(f"the connection was lost while purging {queue}; run the command again")
+        finally:
+            with anyio.move_on_after(CLOSE_S, shield=True):
+                await consumer.close()  # This requeues the messages that were kept.
+
+    async def _check_memory(self) -> None:
+        """Keep the results of a large purge from filling the store, because an operator may not evict results."""
+        memory = await self._store.budget.usage()
+        if memory.has_backpressure or memory.pressure > MAX_PRESSURE:
+            raise StoreFull("the store is low on memory; run the command again when older results have been evicted")
+
+    async def _discard(self, delivery: Delivery) -> None:
+        try:
+            task = decode(delivery.body, TaskMessage, delivery.content_type)
+        except WireError:
+            await delivery.reject()  # The message becomes a dead letter, as it would on a worker.
+            return
+        if task.created > self._plan.at:
+            return
+
+        result = TaskResult(
+            task_id=task.id,
+            name=task.name,
+            state="cancelled",
+            generation=task.generation,
+            attempts=task.attempt - 1,
+            created=task.created,
+            finished=self._store.clock.now(),
+            submission=task.submission,
+            result_ttl=task.result_ttl,
+        )
+        self._remaining.pop(task.id, None)
+        if await self._store.record(result, ttl_s=self._result_ttl_s) == "recorded":
+            self.cancelled += 1
+            if self._has_history:
+                self._history.add(task, delivery.queue, "cancelled", result.finished)
+        await delivery.ack()
+
+    async def _cancel(self, task: TaskSummary) -> None:
+        status = await self._tracker.where(task.id, wait_s=0)
+        if status.is_finished or status.state == "running":
+            return
+        cancellation = await self._tracker.cancel(task.id, name=task.name, wait_s=0)
+        if cancellation.state == "cancelled":
+            self.cancelled += 1
+
+
+async def _next_batch(inbox: asyncio.Queue[Delivery], limit: int) -> list[Delivery]:
+    """Return up to `limit` deliveries, or an empty list if none arrives within `IDLE_S`."""
+    batch: list[Delivery] = []
+    with anyio.move_on_after(IDLE_S):
+        batch.append(await inbox.get())
+    while len(batch) < limit and not inbox.empty():
+        batch.append(inbox.get_nowait())
+    return batch

@@ -1,0 +1,89 @@
+"""`fogactors task purge`, on RabbitMQ and Redis and on `fogactors up`."""
+
+import json
+import os
+from uuid import uuid4
+
+import pytest
+
+from fogactors import Service, chain
+from fogactors.ops.purge import BATCH, Purge, plan_purge
+from fogactors.runtime.config.settings import load
+from fogactors.runtime.connect import connect
+from tests.support.errors import Mentions
+from tests.support.fog import connected
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.also_up(in_ci=True)]
+
+
+async def work(order: int = 0) -> None: ...
+
+
+def new_service() -> Service:
+    """Return a service with a unique name, because the tests share one history."""
+    return Service(f"purge-{uuid4().hex}")
+
+
+@pytest.fixture(autouse=True)
+def live(services, monkeypatch):
+    for name, value in {**services.environment(), "FOGACTORS_TEST_LIVE": "1"}.items():
+        monkeypatch.setenv(name, value)
+
+
+async def ready(services, queue: str) -> int:
+    async with connected(services) as bus:
+        return (await bus.inspect(queue)).ready
+
+
+async def test_purge_cancels_queued_and_delayed_tasks(fog):
+    shop = new_service()
+    queue = f"work.{shop.name}"
+    charge = shop.task(name="charge")(work)
+    report = shop.task(name="report", unique="args")(work)
+    other = new_service()
+    remind = other.task(work)
+    if not fog.services.is_up:
+        await fog.role("dlq-reaper")  # It finishes the flow.
+    async with shop, other:
+        handles = await shop.submit_many(charge.call(order) for order in range(BATCH + 20))
+        unique = await report.submit()
+        delayed = await charge.options(delay_s=3600).submit(0)
+        flow = await chain(charge.call(0)).submit()
+        spared = await remind.options(delay_s=3600).submit()
+        assert [task.id for task in await other.find_tasks()] == [spared]
+        assert [task.id for task in await shop.find_tasks(state="scheduled")] == [delayed]
+
+        unconfirmed = await fog.run("task", "purge", queue)
+        assert (unconfirmed.code, unconfirmed.err) == (2, Mentions(BATCH + 23, "--yes"))
+        done = await fog.run("task", "purge", queue, "--yes", "--json")
+        assert json.loads(done.out) == {"queues": [queue], "cancelled": BATCH + 23}
+
+        assert await ready(fog.services, queue) == 0
+        assert {(await handle.outcome(60)).state for handle in (*handles, unique, delayed)} == {"cancelled"}
+        assert (await flow.outcome(60)).state == "failed"
+        assert await shop.find_tasks(state="queued") == []
+        assert await report.submit() != unique
+        assert (await spared.status()).state == "scheduled"
+
+
+@pytest.mark.parametrize("name", ["", "charge"])
+async def test_purge_keeps_later_tasks_and_other_names(name):
+    shop = new_service()
+    queue = f"work.{shop.name}"
+    charge = shop.task(name="charge")(work)
+    report = shop.task(name="report", unique="args")(work)
+    settings = load(None, os.environ, default_ok=True)
+    async with shop, connect(settings, "planner") as planner, connect(settings, "purge") as clients:
+        await charge.submit(1)
+        other_name = await report.submit()
+        assert len(await shop.find_tasks()) == 2
+        plan = await plan_purge(planner, [f"{queue}*"], name)
+        later = await charge.submit(2)
+        await Purge(await clients.open_bus(), await clients.open_store(), plan, settings).run()
+        kept = [task.id for task in await shop.find_tasks(state="queued")]
+        assert kept == ([later, other_name] if name else [later])
+
+
+async def test_purge_rejects_a_queue_without_tasks(fog):
+    done = await fog.run("task", "purge", "results.pending", "--yes")
+    assert (done.code, done.err) == (2, Mentions("results.pending", "fogactors queues"))
