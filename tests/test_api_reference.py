@@ -71,7 +71,7 @@ def has_docstring(name: str) -> bool:
     """Return whether the source code has a docstring for a name. Inherited and generated docstrings do not count."""
     module, _, attribute = name.rpartition(".")
     if module == DJANGO:
-        return any(attribute in definitions_with_docstrings(f"{DJANGO}.{each}") for each in ("__init__", "backend"))
+        return any(attribute in definitions_with_docstrings(f"{DJANGO}.{each}") for each in ("backend", "outbox"))
     value = inspect.unwrap(resolve_name(name))
     if not (inspect.isclass(value) or inspect.isfunction(value)):
         # The docstring of a constant or type alias follows its assignment.

@@ -323,7 +323,7 @@ def _exclusive_parts(targets: Sequence[str], services: Sequence[Service]) -> str
     parts: list[str] = []
     if any(service.internals.resources for service in services):
         parts.append("resources")
-    if any(service.internals.background_jobs for service in services):
+    if any(job.is_exclusive for service in services for job in service.internals.background_jobs.values()):
         parts.append("background jobs")
     return " and ".join(parts)
 

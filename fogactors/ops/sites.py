@@ -34,6 +34,7 @@ MAX_TRACEBACK: Final = 2000
 IN_HEARTBEATS: Final = (
     "uplink_",
     "job_failing",
+    "database_outbox_stalled",
     "actor_restarting",
     "stuck_threads",
     "worker_process_unavailable",

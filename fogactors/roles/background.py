@@ -26,6 +26,8 @@ from fogactors.core import (
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import ActorDead
 
+OUTBOX_JOB: Final = "outbox-"
+"""The prefix of the names of the jobs that sweep and monitor a database outbox."""
 _PREFIX: Final = "background-"
 _ALWAYS_PAUSE: Final = Intensity(max_restarts=0, period_s=30.0)
 """A restart limit that delays every restart. The backoff is reset once a job has run for the whole period."""

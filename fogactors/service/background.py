@@ -23,6 +23,7 @@ class BackgroundJob:
     Attributes:
         on: The label or node name that a worker must have, or `None` if every worker runs the job.
         shutdown_s: The time limit for stopping the job, in seconds.
+        is_exclusive: Whether the job may share state with tasks, so that a worker defaults to one process.
     """
 
     name: str
@@ -30,6 +31,7 @@ class BackgroundJob:
     uses: dict[str, Use]
     on: str | None
     shutdown_s: float
+    is_exclusive: bool = True
 
 
 def define_job(target: Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec, on: str | None) -> BackgroundJob:

@@ -105,6 +105,8 @@ class ServiceConnection:
         self._states: WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopState] = WeakKeyDictionary()
         self._pinned: dict[Process, asyncio.AbstractEventLoop | None] = {}
         self.timings = DEFAULT_TIMINGS
+        self.before_close: list[Callable[[], Awaitable[None]]] = []
+        """The functions that finish background work while the client is still open. Each must have a timeout."""
 
     @property
     def is_open(self) -> bool:
@@ -184,6 +186,8 @@ class ServiceConnection:
                     return
                 state.is_closing = True
                 try:
+                    for finish in self.before_close:
+                        await finish()
                     if state.client is not None and state.client.drain is not None:
                         await state.client.drain()  # Drain before closing, because running tasks need the connection.
                     state.client = None

@@ -175,7 +175,7 @@ class ServiceInternals:
             from fogactors.features.flows.define import chain
 
             return await self.submit(chain(call))
-        self._check_owner(call.task)
+        self.check_owner(call.task)
         handle = await self.send(lambda client: client.submit(call))
         return handle.of(self)
 
@@ -191,7 +191,7 @@ class ServiceInternals:
         """Submit several tasks. See `Service.submit_many`."""
 
         def checked(call: TaskCall[R]) -> TaskCall[R]:
-            self._check_owner(call.task)
+            self.check_owner(call.task)
             return call
 
         checked_calls = map(checked, calls)
@@ -200,13 +200,13 @@ class ServiceInternals:
 
     async def submit_each(self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each`."""
-        self._check_owner(task)
+        self.check_owner(task)
         encoded = task.call(*args, **kwargs).args
         names = [node.name for node in await self.service.nodes(task.settings.on)]
         handles = await self.submit_many(TaskCall(task.for_node(name), encoded) for name in names)
         return dict(zip(names, handles, strict=True))
 
-    def _check_owner(self, task: TaskDef[..., Any]) -> None:
+    def check_owner(self, task: TaskDef[..., Any]) -> None:
         """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
         owner = getattr(task, "service", None)
         if isinstance(owner, ServiceInternals) and owner is not self:
@@ -263,7 +263,7 @@ class ServiceInternals:
         if args or kwargs:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
         if flow.first is not None:
-            self._check_owner(flow.first)
+            self.check_owner(flow.first)
 
         async def prepare(client: Client) -> FlowSubmission[R]:
             flow_id = await client.new_flow_id()

@@ -390,7 +390,7 @@ class TaskDef(Generic[P, R]):
     if not TYPE_CHECKING:  # Type checkers must still report these names as unknown.
         delay = CeleryMethod("`service.blocking.submit({task}, ...)`, or `await {task}.submit(...)` in async code")
         apply_async = CeleryMethod("`service.blocking.submit({task}.options(...), ...)`")
-        delay_on_commit = CeleryMethod("`fogactors.contrib.django.submit_on_commit({task}.call(...))`")
+        delay_on_commit = CeleryMethod("`outbox.submit({task}.call(...))`, with a `fogactors.contrib.django.Outbox`")
         s = CeleryMethod("`{task}.call(...)`, or `{task}.partial(...)` to receive the previous step's result")
         si = CeleryMethod("`{task}.call(...)`")
         on_error = _ON_ERROR
@@ -830,12 +830,11 @@ def _unwrap_work(hint: Any) -> Any:
 class TaskCall(Work[R]):
     """A task call that has not been submitted yet. It holds the task, its options and the JSON-encoded arguments."""
 
-    __slots__ = ("args", "reserved_id", "task")
+    __slots__ = ("args", "task")
 
-    def __init__(self, task: TaskDef[..., R], args: Raw, reserved_id: str | None = None) -> None:
+    def __init__(self, task: TaskDef[..., R], args: Raw) -> None:
         self.task = task
         self.args = args
-        self.reserved_id = reserved_id
 
     def __repr__(self) -> str:
         return f"<call of {self.task.name}>"

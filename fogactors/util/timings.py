@@ -35,6 +35,11 @@ class Timings(Struct, frozen=True, kw_only=True):
     store_load_s: float = 30.0
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 
+    outbox_sweep_s: float = 1.0
+    """Interval in seconds at which a worker looks for unpublished rows in a database outbox."""
+    outbox_lease_s: float = 30.0
+    """Time in seconds after which the rows of a crashed publisher are retried. It is also the longest retry delay."""
+
     result_poll_s: float = 1.0
     """Interval in seconds at which a submitter polls for awaited results, in case notifications were lost."""
     status_s: float = 0.2

@@ -51,6 +51,8 @@ STRUCTS = {
     "results_ready": "store.results:ResultsReady",
     "schedule": "features.schedules.store:Schedule",
     "schedules_changed": "features.schedules.store:SchedulesChanged",
+    # The rows of a database outbox.
+    "outbox_row": "service.outbox.table:SavedWork",
     # The edge protocol.
     "edge_request": "edge.protocol:AnyRequest",
     "edge_welcome": "edge.protocol:Welcome",

@@ -474,7 +474,7 @@ def test_broken_task_module_reports_its_error(
     [
         ("delay", "blocking.submit(add, ...)"),
         ("apply_async", "add.options("),
-        ("delay_on_commit", "submit_on_commit(add.call("),
+        ("delay_on_commit", "outbox.submit(add.call("),
         ("s", "add.partial("),
         ("si", "add.call("),
     ],

@@ -2,10 +2,10 @@ from django import forms
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.shortcuts import get_object_or_404, redirect, render
+from mysite.jobs import outbox
 
 from books import tasks
 from books.models import Book
-from fogactors.contrib.django import submit_on_commit
 
 MAX_BYTES = 5_000_000
 
@@ -31,7 +31,7 @@ def upload(request: HttpRequest) -> HttpResponse:
     with transaction.atomic():
         book = Book.objects.create(title=file.name, content=file.read())
         # The flow starts after the commit, when workers can see the book. Its ID is available now.
-        book.flow_id = submit_on_commit(tasks.process(book.pk)).id
+        book.flow_id = outbox.submit(tasks.process(book.pk)).id
         book.save(update_fields=["flow_id"])
     return redirect("detail", book.pk)
 

@@ -9,7 +9,7 @@ A task that is not a step cannot be replaced, so the flow that it returns is sub
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +21,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable, StoreUnreachable
-from fogactors.features.flows.define import Flow, Outlined, Plan, chain, empty_result
+from fogactors.features.flows.define import Flow, Outlined, Plan, Planned, chain, empty_result
 from fogactors.features.flows.model import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, Replacement, Reservation
 from fogactors.features.flows.store import FlowStore
 from fogactors.features.flows.submit import Submission, announcing, draft, store_payloads, with_task
@@ -68,7 +68,7 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
     return Outline(nodes)
 
 
-def draft_nodes(plan: Plan) -> Iterator[FlowNode]:
+def draft_nodes(plan: Iterable[Planned]) -> Iterator[FlowNode]:
     """Yield the nodes of a plan, each with the message that `draft` returns for it."""
     now = utc_now()
     for planned in plan:

@@ -84,6 +84,7 @@ WarningCode = Literal[
     "task_isolated",
     "stuck_threads",
     "job_failing",
+    "database_outbox_stalled",
     "actor_restarting",
     "clock_skew",
     # Queues

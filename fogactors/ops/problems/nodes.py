@@ -12,6 +12,7 @@ from fogactors.ops.formats import backlog_text, count_of, is_or_are, size_text, 
 from fogactors.ops.nodes import condition_of, shared_names
 from fogactors.ops.problems.codes import CODES, NEAR, Code, Problem
 from fogactors.ops.status import SystemStatus
+from fogactors.roles.background import OUTBOX_JOB
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.wire.messages import SiteProblem, SiteReport
 
@@ -188,13 +189,22 @@ def check_threads(snapshot: SystemStatus) -> Iterator[Problem]:
 
 def check_jobs(snapshot: SystemStatus) -> Iterator[Problem]:
     for beat in snapshot.processes or ():
-        for job in beat.failing_jobs:
+        outbox_jobs = [job for job in beat.failing_jobs if f".{OUTBOX_JOB}" in job]
+        for service in sorted({job.partition(".")[0] for job in outbox_jobs}):
             yield Problem(
-                "job_failing",
-                f"the background job {job} keeps failing on {beat.node}",
-                "The worker restarts it with increasing delays.",
-                f"search the log on {beat.node} for background-{job}, and fix the cause",
+                "database_outbox_stalled",
+                f"the database outbox of service {service} is not draining on {beat.node}",
+                "The worker cannot read the table, or cannot publish some of its rows. The rows are kept and retried.",
+                f"read the error column of the table fogactors_outbox, or search the log on {beat.node} for outbox",
             )
+        for job in beat.failing_jobs:
+            if job not in outbox_jobs:
+                yield Problem(
+                    "job_failing",
+                    f"the background job {job} keeps failing on {beat.node}",
+                    "The worker restarts it with increasing delays.",
+                    f"search the log on {beat.node} for background-{job}, and fix the cause",
+                )
 
 
 def check_restarts(snapshot: SystemStatus) -> Iterator[Problem]:

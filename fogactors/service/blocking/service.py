@@ -97,9 +97,13 @@ class BlockingService(Facade["Service"]):
         return self.run_in_loop(lambda service: function(service.internals))
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
-        return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
+        return self.wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
 
-    def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
+    def wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
+        """Return the blocking version of a handle.
+
+        :meta private:
+        """
         if handle.endswith(FLOW):
             return BlockingFlowHandle(self._run_on_client, handle)
         wrapped = BlockingHandle(self._run_on_client, handle)
@@ -127,7 +131,7 @@ class BlockingService(Facade["Service"]):
             A blocking handle for the task or flow.
         """
         if not isinstance(task, Work) or isinstance(task, TaskCall) or task.first is None:
-            return self._wrap(self.run_in_loop(lambda service: service.internals.submit(task, *args, **kwargs)))
+            return self.wrap(self.run_in_loop(lambda service: service.internals.submit(task, *args, **kwargs)))
         submission = self.run_in_loop(lambda service: service.internals.submission(task, *args, **kwargs))
         with submission.hooks:
             try:
@@ -151,7 +155,7 @@ class BlockingService(Facade["Service"]):
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
         handles = self.run_in_loop(lambda service: service.submit_many(ready))
-        return [self._wrap(handle) for handle in handles]
+        return [self.wrap(handle) for handle in handles]
 
     def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
         handles = call.args[0].restore_handles(stored, self._service.internals)
@@ -206,7 +210,7 @@ class BlockingService(Facade["Service"]):
                     if isinstance(original, BlockingHandle):
                         yield original
                     else:
-                        yield self._wrap(pending[index])
+                        yield self.wrap(pending[index])
         except GeneratorExit:
             if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
                 with suppress(FogError):

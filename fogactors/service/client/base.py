@@ -65,6 +65,10 @@ class Client:
         """Return the message that `submit_raw` would publish for a task without arguments."""
         raise self.rejection("submit a task")
 
+    async def upload(self, task_id: str, args: Raw) -> None:
+        """Store the payloads of a task that is saved in a database outbox, so that any process can publish it."""
+        raise self.rejection("save a file or a large argument in an outbox")
+
     # -- the operations of handles
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:

@@ -33,6 +33,7 @@ from fogactors.tasks.process.frames import (
     SendMessage,
     ServiceOperation,
     SubmitTasks,
+    UploadPayloads,
     ValidateTasks,
     WaitForTask,
 )
@@ -118,6 +119,10 @@ class ChildClient(Client):
     async def validate(self, name: str, **options: Any) -> TaskMessage:
         (task,) = await self._request(ValidateTasks([(name, options)]), list[TaskMessage])
         return task
+
+    async def upload(self, task_id: str, args: Raw) -> None:
+        references = b"".join(reference.encode() for reference in find_references(args))
+        await self._request(UploadPayloads(task_id, references))
 
     async def _submit(self, calls: list[TaskCall[Any]]) -> list[Handle[Any] | Exception]:
         """Submit a batch, and return the handle or the error of each call.
@@ -270,11 +275,18 @@ def _checked_id(task_id: str) -> str:
     return str.__str__(task_id)
 
 
+def route_in_worker(service: str, task: TaskMessage) -> TaskMessage:
+    """Block while the worker checks a task's requirements, and return a message with the task's tier and queue."""
+    options = {field: getattr(task, field) for field in ("priority", "tier", "cpu", "memory_mb", "time_limit")}
+    reply = channel.request(ValidateTasks([(task.name, options)]), service)
+    return from_json(reply, list[TaskMessage])[0]
+
+
 def options_of(call: TaskCall[Any]) -> dict[str, Any]:
     """Return the options with which `submit_raw` has the same effect as submitting `call`."""
     settings = call.task.settings
     return {
-        "task_id": call.reserved_id or settings.id,
+        "task_id": settings.id,
         "hops": initial_hops(may_be_duplicate=settings.id is not None),
         "binary": call.task.binary,
         "idempotency_key": call.task.key_for(call.args),
@@ -297,6 +309,8 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
             return [await client.validate(name, **options) for name, options in operation.calls]
         case SubmitTasks():
             return await asyncio.gather(*(_submit(call, client) for call in operation.calls))
+        case UploadPayloads():
+            return await client.upload(operation.task_id, Raw(operation.references))
         case WaitForTask():
             return await client.wait(operation.task_id, operation.timeout_s)
         case FetchPayloads():

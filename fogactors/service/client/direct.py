@@ -31,6 +31,7 @@ from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.interception import relayed
 from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.values import pinned
 from fogactors.tasks.slot import waiting
@@ -105,6 +106,9 @@ class DirectClient(Client):
 
     async def validate(self, name: str, **options: Any) -> TaskMessage:
         return self.submitter.validate_raw(name, **options)
+
+    async def upload(self, task_id: str, args: Raw) -> None:
+        await self.payloads.store_references(args, Holder(task_id))
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
         return await self.submitter.results.wait(task_id, timeout)

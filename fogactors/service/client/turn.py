@@ -94,6 +94,9 @@ class TurnClient(DeferringClient):
 
     # -- operations that return a reply, and therefore take effect immediately
 
+    async def upload(self, task_id: str, args: Raw) -> None:
+        await self._direct.upload(task_id, args)
+
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         return await self._direct.cancel(task_id, name=name)
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from copy import copy
 from datetime import datetime, timedelta
-from functools import lru_cache, partial
+from functools import partial
 from hashlib import blake2b
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar, overload
@@ -32,6 +32,7 @@ from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
+from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, seconds_until
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.reader import ResultReader
 from fogactors.tasks.client.tracker import Tracker, record_due_time
@@ -42,19 +43,17 @@ from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.config import PayloadConfig
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import has_references, may_need_payloads
-from fogactors.tasks.placement import place
 from fogactors.tasks.retry import step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
+from fogactors.tasks.times import check_deadline, longest_s
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
-from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import TaskIds, is_custom
-from fogactors.wire.messages import Priority, TaskMessage, initial_hops
+from fogactors.wire.messages import Priority, TaskMessage
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 from fogactors.wire.unset import without_marks
 
@@ -157,13 +156,11 @@ class Submitter:
         self._ids = TaskIds()
 
         self._publish_timeout_s = to_seconds(publish_timeout_s)
-        self._max_time_limit_s = to_seconds(max_time_limit_s)
         self._idempotency_ttl_s = to_seconds(idempotency_ttl_s)
         self._max_body = max_body
 
         self._routes = routes or TaskRoutes(tiers.names)
-        self._route = lru_cache(self._routes.route_for)
-        self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
+        self._router = TaskRouter(tiers, self._routes, to_seconds(max_time_limit_s))
         self._placements = PlacementClient(bus, store, self._routes, timings)
 
         self._history = HistoryWriter(store) if history else None
@@ -346,7 +343,7 @@ class Submitter:
         """
         task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
-            task.wait_s = _until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
+            task.wait_s = seconds_until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
         task.mark_possible_duplicate()
         task_id = await self._send(copy(task))
         if redirect:
@@ -365,7 +362,7 @@ class Submitter:
         Raises:
             FogError: An error that `submit` would raise before it contacts the broker or the store.
         """
-        return self._validate(_correlate(self._message(call)))
+        return self._validate(correlate(self._message(call)))
 
     def validate_raw(self, name: str, **options: Any) -> TaskMessage:
         """Return the message that `submit_raw` would publish for a task without arguments. See `validate`.
@@ -412,7 +409,7 @@ class Submitter:
         Raises:
             NoTierFits: The tier does not exist, or no tier is large enough.
         """
-        return self._route(priority, self._select_tier(tier, cpu, memory_mb)).queue
+        return self._router.route_for(priority, self._router.select_tier(tier, cpu, memory_mb)).queue
 
     # Creating and checking messages
 
@@ -420,18 +417,8 @@ class Submitter:
         task = call.task
         settings = task.settings
         self._check_name(task.name)
-        return TaskMessage(
-            id=call.reserved_id or settings.id or self._ids.new(),
-            hops=initial_hops(may_be_duplicate=settings.id is not None),
-            name=task.name,
-            args=call.args,
-            binary=task.binary,
-            idempotency_key=task.key_for(call.args),
-            unique_s=settings.unique_s,
-            unique_until=settings.held_until,
-            **self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s),
-            **settings.message_fields(),
-        )
+        times = self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s)
+        return message_of(call, self._ids.new, **times)
 
     def _raw_message(
         self,
@@ -444,7 +431,7 @@ class Submitter:
         **fields: Any,
     ) -> TaskMessage:
         times = self._times(name, not_before, delay_s, deadline_s)
-        return _correlate(TaskMessage(id=task_id or self._ids.new(), name=name, tier=tier or "", **times, **fields))
+        return correlate(TaskMessage(id=task_id or self._ids.new(), name=name, tier=tier or "", **times, **fields))
 
     def _times(
         self, name: str, not_before: datetime | None, delay_s: float | None, deadline_s: float | None
@@ -458,7 +445,7 @@ class Submitter:
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
         if not_before is not None:
-            times["wait_s"] = _until(not_before, now)
+            times["wait_s"] = seconds_until(not_before, now)
             check_deadline(name, times["wait_s"], deadline_s)
 
         # Absolute times are meaningful only if this client shares a clock with the workers.
@@ -478,14 +465,7 @@ class Submitter:
     def _prepare(self, task: TaskMessage) -> TaskMessage:
         """Check that a task can run, and fill in its tier and queue."""
         self._check.require_supported()
-        problem = time_limit_error(task.long_time_limit or task.time_limit, self._max_time_limit_s)
-        if problem is not None:
-            raise TaskDefinitionError(f"task {task.name}: {problem}")
-        if task.offload and not self._routes.service:
-            raise TaskDefinitionError(f"task {task.name}: offload=True requires a named service; use @service.task")
-        task.tier = self._select_tier(task.tier, task.cpu, task.memory_mb)
-        task.origin = self._route(task.priority, task.tier).queue
-        return task
+        return self._router.route(task)
 
     def _route_stored(self, task: TaskMessage) -> TaskMessage:
         """Validate a task that will be published later, and fill in its tier and queue."""
@@ -501,14 +481,14 @@ class Submitter:
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task = call.task
-        message = _correlate(self._message(call))
-        has_new_id = not (call.reserved_id or message.may_be_duplicate or message.idempotency_key)
+        message = correlate(self._message(call))
+        has_new_id = not (message.may_be_duplicate or message.idempotency_key)
         push = self.results.expect(message, has_new_id=has_new_id)
 
         try:
             task_id = await self._send(message, task.settings.deadline_s)
         except (QueueFull, Unroutable):
-            is_only_message = not (call.reserved_id or message.may_be_duplicate)
+            is_only_message = not message.may_be_duplicate
             if is_only_message and has_references(message.args):
                 await self._payloads.release(message.id)
             raise
@@ -570,7 +550,7 @@ class Submitter:
 
     async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
         """Publish a task to its queue or to a delay queue, and wait for the broker's confirm."""
-        exchange, key, queue = self._route(task.priority, task.tier)
+        exchange, key, queue = self._router.route_for(task.priority, task.tier)
         level = task.level if self._routes.levels else None
         delay_s = self._delay_s(task)
         if delay_s >= RETRY_STEPS_S[0]:
@@ -596,19 +576,3 @@ class Submitter:
         if size > self._max_body:
             text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
             raise MessageTooLarge(f"{text}; reduce the size of its headers", unsent=message)
-
-
-def _correlate(task: TaskMessage) -> TaskMessage:
-    """Set a new task's correlation and causation IDs from the message that is being handled, if any."""
-    task.correlation_id = task.correlation_id or correlation_id() or task.id
-    task.causation_id = causation_id()
-    return task
-
-
-def _until(not_before: datetime, now: datetime) -> float:
-    """Return the number of seconds until a task may start. Raises `TaskDefinitionError` if the delay exceeds a year."""
-    delay_s = (not_before - now).total_seconds()
-    problem = delay_error(delay_s)
-    if problem is not None:
-        raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")
-    return max(0.0, delay_s)

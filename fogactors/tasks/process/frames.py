@@ -225,6 +225,13 @@ class FetchPayloads(Struct, frozen=True, array_like=True, tag="fetch"):
     references: bytes
 
 
+class UploadPayloads(Struct, frozen=True, array_like=True, tag="upload"):
+    """The operation that stores the payloads in `references` for a task that is saved in a database outbox."""
+
+    task_id: str
+    references: bytes
+
+
 class ReserveFlow(Struct, frozen=True, array_like=True, tag="reserve flow"):
     """The operation that returns an ID for a flow."""
 
@@ -245,6 +252,7 @@ ServiceOperation = (
     | ReadActor
     | WaitForTask
     | FetchPayloads
+    | UploadPayloads
     | ReserveFlow
     | ReadFlowResults
 )

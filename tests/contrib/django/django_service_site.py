@@ -10,15 +10,18 @@ from asgiref.sync import sync_to_async
 from django.contrib.contenttypes.models import ContentType
 from django.core.cache import cache
 from django.core.cache.backends.locmem import LocMemCache
+from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase
 
 from fogactors import Event, Execution, Service, chain, gather
-from fogactors.contrib.django import submit_on_commit
+from fogactors.contrib.django import Outbox
 from fogactors.contrib.django.connections import ConnectionCleanup
+from fogactors.contrib.django.models import OutboxRow
 from fogactors.errors import FlowDefinitionError, TaskArgumentError, TaskDefinitionError
 
 jobs = Service("checks")
+outbox = Outbox(jobs)
 TIMEOUT_S = 30
 handled = []
 
@@ -131,7 +134,7 @@ async def count_async(label: str) -> int:
 def submit_in_process() -> str:
     with transaction.atomic():
         ContentType.objects.create(app_label="child", model="a")
-        return submit_on_commit(count.call("child")).id
+        return outbox.submit(count.call("child")).id
 
 
 class WithService(TransactionTestCase):
@@ -211,41 +214,54 @@ class Connections(WithService):
         assert run(count_in_process, "saved") == 1
 
 
-class SubmitOnCommit(WithService):
-    def test_work_is_submitted_after_commit_under_the_returned_id(self):
+class Transactions(WithService):
+    def test_work_is_submitted_after_commit(self):
         for work in (count.call("new"), chain(count.call("new"))):
             with self.subTest(work):
                 with transaction.atomic():
                     ContentType.objects.all().delete()
-                    prepared = submit_on_commit(work)
-                    saved_id = prepared.id
+                    handle = outbox.submit(work)
                     run(count, "meanwhile")
                     ContentType.objects.create(app_label="new", model="a")
-                assert prepared.handle.id == saved_id
-                assert prepared.handle.result(TIMEOUT_S) == 1
+                assert handle.result(TIMEOUT_S) == 1
 
     def test_rolled_back_savepoint_submits_nothing(self):
         with transaction.atomic():
             with suppress(ValueError), transaction.atomic():
-                submit_on_commit(count.call("rolled back"))
-                submit_on_commit(chain(count.call("rolled back")))
+                outbox.submit(count.call("rolled back"))
+                outbox.submit(chain(count.call("rolled back")))
                 raise ValueError
-            kept = submit_on_commit(count.call("kept"))
-        kept.handle.result(TIMEOUT_S)
+            kept = outbox.submit(count.call("kept"))
+        kept.result(TIMEOUT_S)
         assert handled == ["kept"]
 
     def test_work_is_submitted_immediately_outside_a_transaction(self):
-        with transaction.atomic():
-            assert submit_on_commit(count.call("none"), using="persistent").handle.result(TIMEOUT_S) == 0
+        assert outbox.submit(count.call("none")).result(TIMEOUT_S) == 0
+
+    def test_migration_matches_the_model(self):
+        call_command("makemigrations", "fogactors", check=True, verbosity=0)
+
+    def test_unreadable_row_is_kept_and_reported(self):
+        with self.assertLogs("fogactors") as logs:
+            OutboxRow.objects.create(id="damaged", service="checks", body=b"?", created=0)
+            assert outbox.submit(count.call("none")).result(TIMEOUT_S) == 0
+            eventually(lambda: OutboxRow.objects.count() == 1 and OutboxRow.objects.get().error)
+            eventually(lambda: any("1 of its rows" in str(vars(record)) for record in logs.records))
+
+    def test_locked_row_does_not_block_others(self):
+        with transaction.atomic("persistent"):
+            OutboxRow.objects.create(id="locked", service="checks", body=b"?", created=0)
+            OutboxRow.objects.using("persistent").select_for_update().get(id="locked")
+            assert outbox.submit(count.call("none")).result(TIMEOUT_S) == 0
 
     def test_invalid_work_is_rejected_before_commit(self):
         with transaction.atomic():
             with self.assertRaises(TaskArgumentError):
-                submit_on_commit(gather(count.call(label) for label in ("a", 7)))
+                outbox.submit(gather(count.call(label) for label in ("a", 7)))
             with self.assertRaises(FlowDefinitionError):
-                submit_on_commit(chain(count.call("a"), count))
+                outbox.submit(chain(count.call("a"), count))
             with self.assertRaisesMessage(TaskDefinitionError, ".call("):
-                submit_on_commit(count)
+                outbox.submit(count)
 
     def test_child_process_submits_on_commit(self):
         assert jobs.blocking.handle(run(submit_in_process)).result(TIMEOUT_S) == 1

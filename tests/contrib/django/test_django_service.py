@@ -74,7 +74,7 @@ print(jobs.blocking.submit(script.outside).outcome(30).error.type)
 
 
 @pytest.mark.services
-async def test_connections_and_submit_on_commit(django_python: Path, postgresql: PostgreSQL, tmp_path: Path):
+async def test_connections_and_outbox(django_python: Path, postgresql: PostgreSQL, tmp_path: Path):
     with Project(django_python, tmp_path, DJANGO_SETTINGS_MODULE="settings", **postgresql.variables()) as project:
         checks = await anyio.Path(__file__).with_name("django_service_site.py").read_text()
         project.write({"settings.py": SETTINGS, "checks.py": checks})

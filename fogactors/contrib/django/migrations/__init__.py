@@ -1,0 +1,1 @@
+"""The migrations for the outbox table."""

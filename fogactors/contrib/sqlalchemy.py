@@ -1,0 +1,254 @@
+"""Submit tasks and flows as part of a SQLAlchemy transaction. This module requires the `sqlalchemy` extra."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar, overload
+
+import anyio.to_thread
+import sqlalchemy as sa
+from sqlalchemy import event
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, scoped_session
+
+from fogactors import Flow, FlowHandle, Handle, Service
+from fogactors.errors import ConfigError, UsageError
+from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
+from fogactors.service.outbox.publisher import OutboxPublisher
+from fogactors.service.outbox.table import TABLE_NAME, Lease, LeasedRow, Queries
+from fogactors.service.outbox.writer import OutboxWriter, Row
+from fogactors.tasks.task import TaskCall
+
+__all__ = ["AsyncOutbox", "Outbox"]
+
+R = TypeVar("R")
+T = TypeVar("T")
+_Transaction = Session | scoped_session[Session] | sa.Connection
+_AsyncTransaction = AsyncSession | async_scoped_session[AsyncSession] | AsyncConnection
+
+_HAS_ROWS: Final = "fogactors.outbox"
+"""The key in `Session.info` for the publishers to wake after the next commit."""
+
+
+class Outbox:
+    """A transactional outbox for a synchronous engine.
+
+    Create it in the module that defines the service, so that workers publish any rows that a client has left behind.
+    The pattern is described in Chris Richardson's *Microservices Patterns*.
+
+    Args:
+        service: The service whose tasks to submit.
+        engine: The engine that the application's sessions use.
+        metadata: The collection to which the table `fogactors_outbox` is added, such as `Base.metadata`. Create the
+            table like your other tables. Several services can share it.
+        on: The label or node name that a worker must have to sweep the table. By default, every worker sweeps it.
+
+    Attributes:
+        table: The table.
+
+    Raises:
+        ConfigError: The engine is asynchronous or cannot open a second connection, the service is the default service,
+            or the label is invalid.
+    """
+
+    def __init__(self, service: Service, engine: sa.Engine, metadata: sa.MetaData, *, on: str | None = None) -> None:
+        if not isinstance(engine, sa.Engine):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ConfigError(f"Outbox takes an Engine, not {type(engine).__name__}; AsyncOutbox takes an AsyncEngine")
+        _check_pool(engine)
+        self.table = _define_table(metadata)
+        self._service = service.name
+        self._engine = engine
+        self._writer = OutboxWriter(service)
+        publisher = OutboxPublisher(service, self._run_queries, on)
+        self._insert = partial(_insert, engine, self.table, publisher)
+
+    @overload
+    def submit(self, session: _Transaction, work: Flow[R], /) -> BlockingFlowHandle[R]: ...
+    @overload
+    def submit(self, session: _Transaction, work: TaskCall[R], /) -> BlockingHandle[R]: ...
+    def submit(self, session: _Transaction, work: TaskCall[R] | Flow[R], /) -> BlockingHandle[R]:
+        """Submit a task or a flow if, and only if, the session's transaction commits.
+
+        The broker and the store are not contacted, unless the arguments contain a `File` or exceed 1 MiB.
+
+        Args:
+            session: A session or a connection of the outbox's engine.
+            work: A flow, or a task with its arguments, such as `charge.call("order-7")`.
+
+        Returns:
+            The handle. You can save its ID in the same transaction, but must commit before you wait for its result.
+
+        Raises:
+            UsageError: The session does not belong to the outbox's engine.
+            FogError: The work is invalid, or its payloads cannot be uploaded. See `Service.submit`.
+        """
+        if isinstance(session, scoped_session):
+            session = session()
+        _check_type(session, Session, sa.Connection)
+        return self._writer.write_blocking(work, partial(self._insert, session))
+
+    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+        def run() -> T:
+            with self._engine.begin() as connection:
+                return function(_Queries(connection, self.table, self._service))
+
+        # The default limiter may be exhausted by threads that are waiting for the results of these rows.
+        return await anyio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+
+
+class AsyncOutbox:
+    """A transactional outbox for an asynchronous engine. See `Outbox` for details.
+
+    Args:
+        service: The service whose tasks to submit.
+        engine: The engine that the application's sessions use.
+        metadata: The collection to which the table `fogactors_outbox` is added, such as `Base.metadata`.
+        on: The label or node name that a worker must have to sweep the table. By default, every worker sweeps it.
+
+    Attributes:
+        table: The table.
+
+    Raises:
+        ConfigError: The engine is synchronous or cannot open a second connection, the service is the default service,
+            or the label is invalid.
+    """
+
+    def __init__(self, service: Service, engine: AsyncEngine, metadata: sa.MetaData, *, on: str | None = None) -> None:
+        if not isinstance(engine, AsyncEngine):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ConfigError(f"AsyncOutbox takes an AsyncEngine, not {type(engine).__name__}; Outbox takes an Engine")
+        _check_pool(engine.sync_engine)
+        self.table = _define_table(metadata)
+        self._service = service.name
+        self._engine = engine
+        self._writer = OutboxWriter(service)
+        publisher = OutboxPublisher(service, self._run_queries, on)
+        self._insert = partial(_insert, engine.sync_engine, self.table, publisher)
+
+    @overload
+    async def submit(self, session: _AsyncTransaction, work: Flow[R], /) -> FlowHandle[R]: ...
+    @overload
+    async def submit(self, session: _AsyncTransaction, work: TaskCall[R], /) -> Handle[R]: ...
+    async def submit(self, session: _AsyncTransaction, work: TaskCall[R] | Flow[R], /) -> Handle[R]:
+        """Submit a task or a flow if, and only if, the session's transaction commits.
+
+        The service does not have to be connected, unless the arguments contain a `File` or exceed 1 MiB.
+
+        Args:
+            session: A session or a connection of the outbox's engine.
+            work: A flow, or a task with its arguments, such as `charge.call("order-7")`.
+
+        Returns:
+            The handle. You can save its ID in the same transaction, but must commit before you wait for its result.
+
+        Raises:
+            UsageError: The session does not belong to the outbox's engine.
+            FogError: The work is invalid, or its payloads cannot be uploaded. See `Service.submit`.
+        """
+        if isinstance(session, async_scoped_session):
+            session = session()
+        _check_type(session, AsyncSession, AsyncConnection)
+        return await self._writer.write(work, lambda row: session.run_sync(self._insert, row))
+
+    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+        def run(connection: sa.Connection) -> T:
+            return function(_Queries(connection, self.table, self._service))
+
+        async with self._engine.begin() as connection:
+            return await connection.run_sync(run)
+
+
+def _check_pool(engine: sa.Engine) -> None:
+    if isinstance(engine.pool, (sa.StaticPool, sa.SingletonThreadPool)):
+        raise ConfigError(
+            f"an outbox reads committed rows on a separate connection, which {type(engine.pool).__name__} cannot "
+            "provide; with SQLite, use a file instead of an in-memory database"
+        )
+
+
+def _check_type(session: object, *expected: type) -> None:
+    if not isinstance(session, expected):
+        names = " or ".join(kind.__name__ for kind in expected)
+        raise UsageError(f"the first argument of submit must be of type {names}, not {type(session).__name__}")
+
+
+def _define_table(metadata: sa.MetaData) -> sa.Table:
+    return sa.Table(
+        TABLE_NAME,
+        metadata,
+        sa.Column("id", sa.String(32), primary_key=True),
+        sa.Column("service", sa.String(50), nullable=False),
+        sa.Column("task_id", sa.String(200), nullable=False),
+        sa.Column("body", sa.LargeBinary(2**32 - 1), nullable=False),  # Without a length, MySQL allows only 64 KiB.
+        sa.Column("created", sa.Double, nullable=False),
+        sa.Column("due", sa.Double, nullable=False, default=0.0),
+        sa.Column("lease", sa.String(32), nullable=False, default=""),
+        sa.Column("attempts", sa.Integer, nullable=False, default=0),
+        sa.Column("error", sa.Text, nullable=False, default=""),
+        sa.Index("fogactors_outbox_due", "service", "due", "created"),
+        keep_existing=True,
+    )
+
+
+def _insert(
+    engine: sa.Engine, table: sa.Table, publisher: OutboxPublisher, session: Session | sa.Connection, row: Row
+) -> None:
+    """Insert a row in the caller's transaction, and wake the publisher when that transaction commits."""
+    statement = table.insert()
+    bind = session.get_bind(clause=statement) if isinstance(session, Session) else session
+    if bind.engine.pool is not engine.pool:
+        raise UsageError(
+            "the session uses a different engine from the outbox, so its rows might never be published; "
+            "create the outbox with the session's engine"
+        )
+    session.execute(statement, row)
+
+    # A connection has no event that follows its commit, so its rows wait for the next sweep.
+    if isinstance(session, Session):
+        if _HAS_ROWS not in session.info:
+            session.info[_HAS_ROWS] = set()
+            event.listen(session, "after_commit", _wake_publishers)
+        session.info[_HAS_ROWS].add(publisher)
+
+
+def _wake_publishers(session: Session) -> None:
+    if session.in_nested_transaction():  # Only a savepoint was released.
+        return
+    publishers = session.info.get(_HAS_ROWS)
+    while publishers:
+        publishers.pop().wake()
+
+
+class _Queries:
+    """The implementation of `Queries` within one transaction."""
+
+    def __init__(self, connection: sa.Connection, table: sa.Table, service: str) -> None:
+        self._connection = connection
+        self._table = table
+        self._is_own = table.c.service == service
+
+    def lease(self, lease: Lease) -> list[LeasedRow]:
+        columns = self._table.c
+        is_available = self._is_own & ~columns.due.between(lease.now, lease.horizon)
+        first = sa.select(columns.id).where(is_available).order_by(columns.due, columns.created).limit(lease.limit)
+        row_ids = self._connection.scalars(first.with_for_update(skip_locked=True)).all()
+        if not row_ids:
+            return []
+
+        # SQLite has no row locks, so another publisher may have leased some of these rows in the meantime.
+        is_selected = columns.id.in_(row_ids)
+        update = self._table.update().where(is_selected, is_available)
+        self._connection.execute(update.values(due=lease.until, lease=lease.token, attempts=columns.attempts + 1))
+        leased = sa.select(columns.id, columns.body, columns.attempts).where(is_selected, columns.lease == lease.token)
+        return [LeasedRow(*row) for row in self._connection.execute(leased.order_by(columns.created))]
+
+    def delete(self, row_ids: list[str]) -> None:
+        self._connection.execute(self._table.delete().where(self._table.c.id.in_(row_ids)))
+
+    def postpone(self, row_id: str, due: float, error: str) -> None:
+        self._connection.execute(self._table.update().where(self._table.c.id == row_id).values(due=due, error=error))
+
+    def count_stalled(self, attempts: int, created: float) -> int:
+        columns = self._table.c
+        is_stalled = (columns.attempts >= attempts) | (columns.created < created)
+        return self._connection.execute(sa.select(sa.func.count()).where(self._is_own, is_stalled)).scalar_one()

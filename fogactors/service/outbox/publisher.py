@@ -1,0 +1,219 @@
+"""Publish the committed rows of an outbox, and delete them.
+
+A client drains the table after each commit, and workers drain it periodically. Both read the rows on a separate
+connection, so the database alone decides what was committed, whatever happened to savepoints.
+
+A publisher leases its rows instead of keeping them locked. A lock would keep a transaction open during a broker outage,
+which on SQLite blocks every writer. If a publisher crashes, its rows are published again under the same task IDs, and
+workers treat them like any other redelivery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from contextvars import Context
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec import json
+
+from fogactors.errors import BusUnavailable, ConfigError, FogError, UsageError
+from fogactors.roles.background import OUTBOX_JOB
+from fogactors.service.background import CLEANUP_S, BackgroundJob
+from fogactors.service.client.direct import DirectClient
+from fogactors.service.outbox.table import Lease, LeasedRow, Queries, RunQueries, SavedFlow, SavedTask, SavedWork
+from fogactors.service.service import Service
+from fogactors.tasks.placement import check_label
+from fogactors.util.bridge import in_event_loop
+from fogactors.util.clock import unix_time
+from fogactors.util.entropy import random_hex
+from fogactors.util.forks import current_process
+from fogactors.util.tracing import correlated
+from fogactors.wire.calls import brief, error_info
+
+T = TypeVar("T")
+
+BATCH: Final = 100
+"""The maximum number of rows that are published concurrently."""
+QUERY_S: Final = 30.0
+"""The timeout for a database transaction, in seconds."""
+FINISH_S: Final = 3.0
+"""The time in seconds for which a process continues to publish after it is asked to stop."""
+STALLED_ATTEMPTS: Final = 3
+STALLED_S: Final = 300.0
+"""The number of attempts, or the age in seconds, at which a row is reported."""
+SWEEPS_PER_CHECK: Final = 5
+
+_log: Final = logging.getLogger("fogactors.outbox")
+_decoder: Final = json.Decoder(SavedWork)
+
+
+class OutboxPublisher:
+    """The part of an outbox that runs after the commit. Creating it adds its background jobs to the service.
+
+    Args:
+        service: The service whose rows to publish.
+        run_queries: The access to the table.
+        on: The label or node name that a worker must have to sweep the table, or `None` for every worker.
+
+    Raises:
+        ConfigError: The service is the default service, or the label is invalid.
+    """
+
+    def __init__(self, service: Service, run_queries: RunQueries, on: str | None) -> None:
+        if not service.name:
+            raise ConfigError("the workers of the default service cannot sweep an outbox; create a `Service`")
+        if on is not None:
+            check_label(on)
+        self._service = service
+        self._connection = service.internals.connection
+        self._run_queries = run_queries
+        self._drains: dict[asyncio.AbstractEventLoop, asyncio.Task[Exception | None]] = {}
+        self._woken: set[asyncio.AbstractEventLoop] = set()
+        self._connecting: threading.Thread | None = None
+
+        self._connection.before_close.append(self._finish)
+        jobs = service.internals.background_jobs
+        for role, function in (("sweeper", self._sweep), ("monitor", self._monitor)):
+            prefix = f"{OUTBOX_JOB}{role}-"
+            number = 1 + sum(name.startswith(prefix) for name in jobs)
+            job = BackgroundJob(f"{prefix}{number}", function, {}, on, CLEANUP_S, is_exclusive=False)
+            jobs[job.name] = job
+
+    # -- after a commit
+
+    def wake(self) -> None:
+        """Start publishing in the background. This never raises an error, because the transaction has committed."""
+        if self._service.internals.is_relayed or current_process().is_preloading:
+            return  # This process cannot publish in the background, so its rows wait for the next sweep.
+        if in_event_loop():
+            self._start()
+        elif self._service.blocking.is_connected or self._connection.pinned_loop is not None:
+            self._start_from_thread()
+        elif self._connecting is None or not self._connecting.is_alive():
+            # The caller must not wait for the connection, because the broker may be unavailable.
+            thread = threading.Thread(target=self._start_from_thread, name="fogactors outbox", daemon=True)
+            self._connecting = thread
+            thread.start()
+
+    def _start_from_thread(self) -> None:
+        async def start(_service: Service) -> None:
+            self._start()
+
+        try:
+            self._service.blocking.run_in_loop(start)
+        except FogError as error:
+            self._log_failure(error)
+
+    # -- background jobs
+    #
+    # `fogactors status` reports the outbox if either job keeps failing. They are separate jobs, so that the restart
+    # delays that one bad row causes do not apply to the other rows.
+
+    async def _sweep(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(self._connection.timings.outbox_sweep_s)
+                error = await asyncio.shield(self._start())
+                if error is not None:
+                    raise error
+        finally:
+            await self._finish()
+
+    async def _monitor(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEPS_PER_CHECK * self._connection.timings.outbox_sweep_s)
+            stalled = await self._query(lambda table: table.count_stalled(STALLED_ATTEMPTS, unix_time() - STALLED_S))
+            if stalled:
+                raise FogError(f"the outbox cannot publish {stalled} of its rows; see the table's error column")
+
+    # -- draining
+
+    def _start(self) -> asyncio.Task[Exception | None]:
+        """Ensure that the table is read again, and return the task that does so. Each event loop has at most one."""
+        loop = asyncio.get_running_loop()
+        self._woken.add(loop)
+        if loop not in self._drains:
+            context = Context().run(self._connection.lend)  # Do not inherit the caller's trace or turn.
+            self._drains[loop] = loop.create_task(self._drain(loop), name="outbox", context=context)
+        return self._drains[loop]
+
+    async def _finish(self) -> None:
+        """Wait briefly for the current drain, so that its rows do not have to wait for their lease to expire."""
+        drain = self._drains.get(asyncio.get_running_loop())
+        if drain is not None:
+            await asyncio.wait([drain], timeout=FINISH_S)
+            drain.cancel()
+
+    async def _drain(self, loop: asyncio.AbstractEventLoop) -> Exception | None:
+        """Publish the available rows. Return any error instead of raising it, because only sweeps await this task."""
+        try:
+            while loop in self._woken:
+                self._woken.discard(loop)
+                if await self._publish_batch():
+                    self._woken.add(loop)
+        except Exception as error:
+            self._log_failure(error)
+            return error
+        finally:
+            self._woken.discard(loop)
+            del self._drains[loop]
+        return None
+
+    async def _publish_batch(self) -> bool:
+        """Publish one batch of rows, and return whether to continue with another."""
+        timings = self._connection.timings
+        now = await self._connection.run(_store_time, creates_work=True)
+        until = now + timings.outbox_lease_s
+        lease = Lease(random_hex(16), now, until, horizon=until + 2 * QUERY_S, limit=BATCH)
+        rows = await self._query(lambda table: table.lease(lease))
+        if not rows:
+            return False
+
+        publishes = (self._connection.run(partial(_publish, row.body)) for row in rows)
+        errors = await asyncio.gather(*publishes, return_exceptions=True)
+        failed = {row: error for row, error in zip(rows, errors, strict=True) if error is not None}
+        finished = await self._connection.run(_store_time)
+
+        def settle(table: Queries) -> None:
+            table.delete([row.id for row in rows if row not in failed])
+            for row, error in failed.items():
+                table.postpone(row.id, finished + self._retry_delay_s(row), brief(error_info(error)))
+
+        await self._query(settle)
+        if failed:
+            self._log_failure(next(iter(failed.values())))
+        is_outage = any(isinstance(error, BusUnavailable) for error in errors)
+        return len(rows) == BATCH and not is_outage
+
+    def _retry_delay_s(self, row: LeasedRow) -> float:
+        timings = self._connection.timings
+        return min(timings.outbox_sweep_s * row.attempts**2, timings.outbox_lease_s)
+
+    async def _query(self, function: Callable[[Queries], T]) -> T:
+        async with asyncio.timeout(QUERY_S):
+            return await self._run_queries(function)
+
+    def _log_failure(self, error: BaseException) -> None:
+        # A client may choose not to connect, and leave its rows to the workers.
+        level = logging.DEBUG if isinstance(error, UsageError) else logging.WARNING
+        text = "cannot publish from the outbox of service %s: %s; a worker will retry"
+        _log.log(level, text, self._service.name, brief(error_info(error)))
+
+
+async def _store_time(client: DirectClient) -> float:
+    """Return the time on the clock that all publishers share."""
+    return client.store.clock.now().timestamp()
+
+
+async def _publish(body: bytes, client: DirectClient) -> None:
+    work: SavedWork = _decoder.decode(body)
+    match work:
+        case SavedTask():
+            await client.publish_task(work.task)
+        case SavedFlow():
+            with correlated(work.correlation_id):
+                await client.publish_flow(work.outline)

@@ -1,0 +1,79 @@
+"""The rows of an outbox, and the queries that a publisher requires. All times are Unix times in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct
+
+from fogactors.features.flows.relayed import FlowOutline
+from fogactors.wire.messages import TaskMessage
+
+T = TypeVar("T")
+
+TABLE_NAME: Final = "fogactors_outbox"
+
+
+class SavedTask(Struct, frozen=True, tag="task"):
+    """The body of a row that submits a task."""
+
+    task: TaskMessage
+
+
+class SavedFlow(Struct, frozen=True, tag="flow"):
+    """The body of a row that submits a flow."""
+
+    outline: FlowOutline
+    correlation_id: str | None = None
+
+
+SavedWork = SavedTask | SavedFlow
+
+
+class Lease(NamedTuple):
+    """A request for the exclusive right to publish up to `limit` rows until the time `until`.
+
+    A row is available unless its `due` is between `now` and `horizon`. No publisher postpones a row beyond the horizon,
+    so a later time shows that the clock has been set back.
+    """
+
+    token: str
+    now: float
+    until: float
+    horizon: float
+    limit: int
+
+
+class LeasedRow(NamedTuple):
+    """A row that is being published. `attempts` includes the current attempt."""
+
+    id: str
+    body: bytes
+    attempts: int
+
+
+class Queries(Protocol):
+    """The blocking queries on the rows of one service."""
+
+    def lease(self, lease: Lease) -> list[LeasedRow]:
+        """Lease the available rows that are due first, skip any locked rows, and count an attempt for each."""
+        ...
+
+    def delete(self, row_ids: list[str]) -> None:
+        """Delete rows that have been published."""
+        ...
+
+    def postpone(self, row_id: str, due: float, error: str) -> None:
+        """Record why a row was not published, and when to retry it."""
+        ...
+
+    def count_stalled(self, attempts: int, created: float) -> int:
+        """Count the rows that have had at least `attempts` attempts, or are older than `created`."""
+        ...
+
+
+class RunQueries(Protocol):
+    """A function that runs queries on a separate database connection and commits them, without blocking the loop."""
+
+    async def __call__(self, function: Callable[[Queries], T], /) -> T: ...

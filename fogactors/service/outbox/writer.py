@@ -1,0 +1,184 @@
+"""Validate a task or a flow and turn it into a row of an outbox, without connecting to the broker or the store."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AbstractContextManager, contextmanager
+from copy import copy
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache, cached_property
+from typing import Any, Generic, TypeVar
+
+from msgspec import Raw, json
+
+from fogactors.errors import TaskDefinitionError
+from fogactors.features.flows.advance import as_task
+from fogactors.features.flows.define import Flow, Plan, chain, empty_handle
+from fogactors.features.flows.handle import FlowHandle
+from fogactors.features.flows.model import FlowHead
+from fogactors.features.flows.relayed import FlowOutline
+from fogactors.features.flows.returned import draft_nodes
+from fogactors.runtime.config.settings import load
+from fogactors.runtime.connect import routes_of, tiers_of
+from fogactors.service.blocking.handle import BlockingHandle
+from fogactors.service.client.base import Client
+from fogactors.service.client.child import route_in_worker
+from fogactors.service.connection import remote_hosts
+from fogactors.service.outbox.table import SavedFlow, SavedTask, SavedWork
+from fogactors.service.service import Service
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.client.idempotency import check_key
+from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, seconds_until
+from fogactors.tasks.interception import sending
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.task import TaskCall, TaskDef, call_of
+from fogactors.tasks.times import check_deadline
+from fogactors.util.clock import unix_time, utc_now
+from fogactors.util.entropy import random_hex
+from fogactors.util.forks import Process, current_process
+from fogactors.util.tracing import correlation_id
+from fogactors.wire.codec import decode
+from fogactors.wire.ids import FLOW, TaskIds
+from fogactors.wire.messages import TaskMessage
+
+R = TypeVar("R")
+Row = dict[str, Any]
+"""The values of a new row, by column."""
+
+
+@dataclass(frozen=True)
+class _Draft(Generic[R]):
+    """Validated work.
+
+    Attributes:
+        row: The row to insert, or `None` for a flow without steps.
+        uploads: The arguments that refer to payloads, by the ID of their task.
+    """
+
+    handle: Handle[R]
+    row: Row | None
+    uploads: dict[str, Raw]
+
+    async def upload(self, client: Client) -> None:
+        for task_id, args in self.uploads.items():
+            await client.upload(task_id, args)
+
+
+class OutboxWriter:
+    """The part of an outbox that runs inside the application's transaction. It is thread-safe."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._internals = service.internals
+
+    async def write(self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], Awaitable[object]]) -> Handle[R]:
+        """Validate work, upload its payloads, pass its row to `insert`, and return its handle."""
+        with self._drafting(work) as draft:
+            if draft.uploads:
+                await self._internals.use(draft.upload)
+            if draft.row is not None:
+                await insert(draft.row)
+        return draft.handle
+
+    def write_blocking(self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], object]) -> BlockingHandle[R]:
+        """Do the same as `write`, in synchronous code."""
+        blocking = self._service.blocking
+        with self._drafting(work) as draft:
+            if draft.uploads:
+                blocking.run_in_loop(lambda _: self._internals.use(draft.upload))
+            if draft.row is not None:
+                insert(draft.row)
+        return blocking.wrap(draft.handle)
+
+    def _drafting(self, work: TaskCall[R] | Flow[R]) -> AbstractContextManager[_Draft[R]]:
+        """Return a context manager that validates work, and runs its submit hooks around the block."""
+        if isinstance(work, Flow):
+            return self._drafting_flow(work)
+        if isinstance(work, TaskDef):
+            raise TaskDefinitionError(f"an outbox takes a task with its arguments; pass {work.__name__}.call(...)")
+        call = call_of(work, (), {})
+        if call.task.returns_flow:
+            return self._drafting_flow(chain(call))
+        return self._drafting_task(call)
+
+    @contextmanager
+    def _drafting_task(self, call: TaskCall[R]) -> Generator[_Draft[R]]:
+        self._internals.check_owner(call.task)
+        options = call.task.settings
+        task = correlate(message_of(call, _new_id, created=utc_now(), not_before=options.not_before))
+        if options.delay_s:
+            task.not_before = task.created + timedelta(seconds=options.delay_s)
+        if options.deadline_s:
+            task.deadline = task.created + timedelta(seconds=options.deadline_s)
+        task.tier = options.placement or ""
+        queue = self._validate(task)
+
+        with sending(task, queue):
+            handle = Handle(task.id, call.task, self._internals, name=task.name)
+            yield self._draft(handle, SavedTask(task), {task.id: task.args})
+
+    @contextmanager
+    def _drafting_flow(self, flow: Flow[R]) -> Generator[_Draft[R]]:
+        if flow.first is None:
+            yield _Draft(empty_handle(flow), None, {})
+            return
+        self._internals.check_owner(flow.first)
+        flow_id = _new_id() + FLOW
+        plan = Plan(flow)
+        planned = list(plan)  # The calls keep their payloads in the cache until they are uploaded.
+        nodes = list(draft_nodes(planned))
+        steps = {f"{flow_id}.{node.number}": node.task for node in nodes if node.name}
+        for step in steps.values():
+            self._validate(decode(bytes(step), TaskMessage))
+
+        head = FlowHead(id=flow_id, name=flow.name, created=utc_now(), correlation_id=correlation_id() or flow_id)
+        whole = as_task(head)
+        with sending(whole, flow.name, is_flow=True):
+            outline = FlowOutline(flow_id, flow.name, nodes, whole.headers, whole.traceparent)
+            handle: Handle[R] = FlowHandle(flow_id, self._internals, name=flow.name, returns=plan.returns)
+            yield self._draft(handle, SavedFlow(outline, correlation_id()), steps)
+
+    def _draft(self, handle: Handle[R], work: SavedWork, arguments: dict[str, Raw]) -> _Draft[R]:
+        row = {
+            "id": random_hex(16),  # An application may submit several tasks with the same custom ID.
+            "service": self._service.name,
+            "task_id": handle.id,
+            "body": json.encode(work),
+            "created": unix_time(),
+        }
+        uploads = {task_id: args for task_id, args in arguments.items() if has_references(args)}
+        return _Draft(handle, row, uploads)
+
+    def _validate(self, task: TaskMessage) -> str:
+        """Check a task, and return its queue. The publisher selects the queue again, because tiers may change."""
+        if task.idempotency_key is not None:
+            check_key(task)
+        delay_s = task.wait_s
+        if task.not_before is not None:
+            delay_s = seconds_until(task.not_before, task.created)
+        if task.deadline is not None:
+            check_deadline(task.name, delay_s, (task.deadline - task.created).total_seconds())
+        if self._internals.is_relayed:  # A child process does not have the settings of its worker.
+            return route_in_worker(self._service.name, task).origin or ""
+        return self._router.route(copy(task)).origin or ""
+
+    @cached_property
+    def _router(self) -> TaskRouter:
+        # `Service.settings` is not suitable, because it waits for `fogactors up` to start.
+        settings = remote_hosts[0].settings if remote_hosts else load(None, os.environ, default_ok=True)
+        return TaskRouter(tiers_of(settings), routes_of(settings, self._service.name), settings.bus.max_time_limit_s)
+
+
+def _new_id() -> str:
+    ids, lock = _ids_of(current_process())
+    with lock:
+        return ids.new()
+
+
+@cache
+def _ids_of(_process: Process) -> tuple[TaskIds, threading.Lock]:
+    """Return the ID generator of a process. A forked process would otherwise repeat the IDs of its parent."""
+    return TaskIds(), threading.Lock()
