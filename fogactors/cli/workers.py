@@ -321,8 +321,10 @@ def _exclusive_parts(targets: Sequence[str], services: Sequence[Service]) -> str
     if TARGET in targets:
         return "Celery tasks"
     parts: list[str] = []
-    if any(service.internals.resources for service in services):
-        parts.append("resources")
+    resources = (resource for service in services for resource in service.internals.resources)
+    exclusive = [resource.name for resource in resources if not resource.per_process]
+    if exclusive:
+        parts.append(f"resources that lack per_process=True ({', '.join(exclusive)})")
     if any(job.is_exclusive for service in services for job in service.internals.background_jobs.values()):
         parts.append("background jobs")
     return " and ".join(parts)

@@ -88,6 +88,13 @@ class _EveryDecorator(Protocol):
     def __call__(self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
 
 
+class _ResourceDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[[], AsyncIterator[T]], /) -> Resource[T]: ...
+    @overload
+    def __call__(self, function: Callable[[], Iterator[T]], /) -> Resource[T]: ...
+
+
 class _RpcDecorator(Protocol):
     @overload
     def __call__(  # pyright: ignore[reportOverlappingOverload]
@@ -170,16 +177,18 @@ class Service:
     # -- definitions
 
     @overload
-    def resource(self, function: Callable[[], AsyncIterator[T]]) -> Resource[T]: ...
+    def resource(self, function: Callable[[], AsyncIterator[T]], *, per_process: bool = False) -> Resource[T]: ...
     @overload
-    def resource(self, function: Callable[[], Iterator[T]]) -> Resource[T]: ...
-    def resource(self, function: Callable[[], Any]) -> Resource[Any]:
+    def resource(self, function: Callable[[], Iterator[T]], *, per_process: bool = False) -> Resource[T]: ...
+    @overload
+    def resource(self, *, per_process: bool = False) -> _ResourceDecorator: ...
+    def resource(self, function: Callable[[], Any] | None = None, *, per_process: bool = False) -> Any:
         """Register a resource, such as a database pool, that tasks and handlers share.
 
-        A worker opens the resource once, before it accepts work, and closes it after it has drained. A function
+        A worker process opens the resource once, before it accepts work, and closes it after it has drained. A function
         receives the resource through a parameter whose default is `use(resource)`::
 
-            @shop.resource
+            @shop.resource(per_process=True)
             async def db() -> AsyncIterator[Pool]:
                 async with create_pool(DSN) as pool:
                     yield pool
@@ -193,16 +202,23 @@ class Service:
         Args:
             function: A synchronous or asynchronous generator function without parameters. It opens the resource, yields
                 it once and then closes it.
+            per_process: Whether every worker process may open a separate copy, as with a connection pool. Unless all
+                resources allow this, a worker defaults to one process instead of one per core, because a resource may
+                own a device or a large model.
 
         Returns:
-            The resource to pass to `use`.
+            The resource to pass to `use`, or a decorator that returns one if `function` is omitted.
 
         Raises:
             ConfigError: The function is not a generator function, or it has parameters.
         """
-        resource = Resource[Any](function)
-        self.internals.all_resources.append(resource)
-        return resource
+
+        def define(function: Callable[[], Any]) -> Resource[Any]:
+            resource = Resource[Any](function, per_process=per_process)
+            self.internals.all_resources.append(resource)
+            return resource
+
+        return define if function is None else define(function)
 
     def every(
         self,

@@ -41,17 +41,19 @@ class Resource(Generic[T]):
 
     Attributes:
         name: The name of the generator function.
+        per_process: Whether every worker process may open a separate copy.
 
     Raises:
         ConfigError: The function is not a generator function, or it takes arguments.
     """
 
     @overload
-    def __init__(self, function: Callable[[], AsyncIterator[T]]) -> None: ...
+    def __init__(self, function: Callable[[], AsyncIterator[T]], *, per_process: bool = False) -> None: ...
     @overload
-    def __init__(self, function: Callable[[], Iterator[T]]) -> None: ...
-    def __init__(self, function: Callable[[], Any]) -> None:
+    def __init__(self, function: Callable[[], Iterator[T]], *, per_process: bool = False) -> None: ...
+    def __init__(self, function: Callable[[], Any], *, per_process: bool = False) -> None:
         self.name = getattr(function, "__name__", repr(function))
+        self.per_process = per_process
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
             raise ConfigError(

@@ -128,6 +128,21 @@ if os.path.exists("with-generator"):
         return generator.random()
 
 
+if os.path.exists("with-pool"):
+
+    @app.resource(per_process=True)
+    def pool():
+        Path(f"pool-{os.getpid()}").touch()
+        yield
+
+
+if os.path.exists("with-camera"):
+
+    @app.resource
+    def camera():
+        yield
+
+
 if os.path.exists("with-job"):
 
     @app.background
@@ -255,6 +270,19 @@ async def test_service_with_background_job_defaults_to_one_process(app: App):
     (app.fog.folder / "with-job").touch()
     worker = await app.worker("--cpu", "4")
     assert await worker.line("worker processes") == Mentions("processes: 1", "background jobs")
+
+
+async def test_per_process_resource_is_opened_once_per_core(app: App):
+    (app.fog.folder / "with-pool").touch()
+    await app.worker("--cpu", "2")
+    await eventually(lambda: len(app.marks("pool")) == 2, "a pool in each process", WAIT_S)
+
+
+async def test_one_exclusive_resource_keeps_the_default_of_one_process(app: App):
+    (app.fog.folder / "with-pool").touch()
+    (app.fog.folder / "with-camera").touch()
+    worker = await app.worker("--cpu", "2")
+    assert await worker.line("worker processes") == Mentions("processes: 1", "per_process=True", "(camera)")
 
 
 async def test_worker_is_up_only_after_its_children_can_run_tasks(app: App):
