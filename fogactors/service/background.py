@@ -49,6 +49,7 @@ def define_job(target: Callable[..., Awaitable[object]] | ChildSpec | Supervisor
             "a synchronous function cannot be cancelled; use `async def`, and asyncio.to_thread for blocking calls"
         )
     uses = function.pop_injected(Use)
+    function.check_injection()
     try:
         Signature(list(function.parameters.values())).bind()
     except TypeError as error:

@@ -19,7 +19,7 @@ from fogactors.tasks.interception import sending
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.resources import Resource, Use
 from fogactors.tasks.slot import offloadable_task
-from fogactors.tasks.task import Registry, TaskCall, TaskDef, Work, call_of
+from fogactors.tasks.task import Registry, TaskCall, TaskDef, Work, call_advice, call_of
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function
 from fogactors.wire.topology import EVENTS
@@ -191,6 +191,8 @@ class ServiceInternals:
         """Submit several tasks. See `Service.submit_many`."""
 
         def checked(call: TaskCall[R]) -> TaskCall[R]:
+            if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
+                raise TaskDefinitionError(f"submit_many takes calls, not {call!r:.80}; {call_advice(call)}")
             self.check_owner(call.task)
             return call
 
@@ -201,7 +203,7 @@ class ServiceInternals:
     async def submit_each(self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each`."""
         self.check_owner(task)
-        encoded = task.call(*args, **kwargs).args
+        encoded = call_of(task, args, kwargs).args
         names = [node.name for node in await self.service.nodes(task.settings.on)]
         handles = await self.submit_many(TaskCall(task.for_node(name), encoded) for name in names)
         return dict(zip(names, handles, strict=True))

@@ -34,7 +34,7 @@ from fogactors.tasks.interception import submit_in_worker
 from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.payloads.values import inflate, pinned
 from fogactors.tasks.retry import Skip
-from fogactors.tasks.task import TaskCall, Work
+from fogactors.tasks.task import TaskCall, Work, call_advice
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import EMPTY_FLOW, FLOW
@@ -67,7 +67,7 @@ async def submit_awaited(
         if first is None:
             return own.name, empty_handle(work).id
     else:
-        raise TaskDefinitionError(f"ctx.submit takes a task.call(...) or a flow, not {work!r:.80}")
+        raise TaskDefinitionError(f"ctx.submit takes a call or a flow, not {work!r:.80}; {call_advice(work)}")
 
     turn = required_turn("ctx")
     service = internals_of(first.service)

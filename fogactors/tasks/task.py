@@ -61,7 +61,7 @@ from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.unawaited import must_await
 from fogactors.util.durations import Duration, to_seconds
-from fogactors.util.hints import CeleryMethod
+from fogactors.util.hints import CeleryMethod, import_advice
 from fogactors.wire.binary import binary_paths
 from fogactors.wire.calls import (
     BAD_VALUE,
@@ -851,12 +851,21 @@ def call_of(task: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Task
     if not isinstance(task, TaskCall):
         if callable(task):
             fix = "decorate the function with @task"
+        elif isinstance(task, str):
+            fix = import_advice(task, "submit({}, ...)")
         else:
             fix = "use submit(task, *args), without calling it"
         raise TaskDefinitionError(f"submit takes a task as its first argument, not {task!r:.80}; {fix}")
     if args or kwargs:
         raise TaskDefinitionError(f"{task!r} already has its arguments; pass only the call to submit")
     return cast("TaskCall[Any]", task)
+
+
+def call_advice(value: object) -> str:
+    """Return what to write instead of a value that was passed where a `task.call(...)` is required."""
+    if isinstance(value, str):
+        return import_advice(value, "{}.call(...)")
+    return f"write `{getattr(value, '__name__', 'task')}.call(...)`"
 
 
 class PartialCall(Struct, Generic[R], frozen=True):

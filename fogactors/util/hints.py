@@ -22,3 +22,11 @@ class CeleryMethod:
             f"a fogactors {self._noun} has no method {self._name!r}; use {equivalent} "
             "(see docs/reference/celery-native.md)"
         )
+
+
+def import_advice(name: str, usage: str) -> str:
+    """Return advice for a caller who has passed a name instead of a function. `usage` has `{}` for the function."""
+    function = name.rpartition(".")[2]
+    if not function.isidentifier():
+        function = "function"
+    return f"import the function instead of passing its name, and write `{usage.format(function)}`"

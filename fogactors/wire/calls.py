@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, Union, cast
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
 
-from fogactors.errors import ConfigError, FogError, StrayCancellation, TimeLimitExceeded
+from fogactors.errors import ConfigError, FogError, StrayCancellation, TaskDefinitionError, TimeLimitExceeded
+from fogactors.wire.advice import orm_advice, parameter_advice
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array, is_scalar
 from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.roundtrip import check_unchanged, is_equal
@@ -150,6 +151,8 @@ def _to_wire(value: Any) -> Any:
     text = f"{kind.__qualname__} is not JSON serializable"
     if isinstance(value, IOBase):
         text += "; pass File(path) or File.from_bytes(data, name)"
+    elif advice := orm_advice(kind):
+        text += f"; {advice}"
     raise TypeError(text)
 
 
@@ -323,6 +326,16 @@ class Function:
         self.parameters = {name: parameter for name, parameter in self.parameters.items() if name not in taken}
         return taken
 
+    def check_injection(self) -> None:
+        """Raise `ConfigError` if a parameter that `pop_injected` has not removed expects an injected value."""
+        for name, parameter in self.parameters.items():
+            hint = Any
+            with suppress(NameError, AttributeError, SyntaxError, TypeError):  # `Decoder.validate` reports these.
+                hint = self.hint(parameter.annotation)
+            advice = parameter_advice(name, hint, parameter.default, is_task=self._error is TaskDefinitionError)
+            if advice is not None:
+                raise self.definition_error(f"parameter {name!r}: {advice}")
+
     def definition_error(self, detail: str) -> ConfigError:
         """Create an exception that reports a problem with the function's definition."""
         return self._error(f"{self.subject}: {detail}")
@@ -360,7 +373,8 @@ class Function:
                 f"{what}: an actor's state cannot hold a File; save the file elsewhere, and store its location"
             )
         if foreign is not None:
-            raise self.definition_error(f"{what}: {foreign.__qualname__} is not JSON serializable; {JSON_TYPES}")
+            advice = orm_advice(foreign) or JSON_TYPES
+            raise self.definition_error(f"{what}: {foreign.__qualname__} is not JSON serializable; {advice}")
         return hint
 
     def data_decoder(self, envelope: type[Any], data_type: Any = None) -> Decoder:
@@ -374,6 +388,7 @@ class Function:
             ConfigError: The function does not take exactly one `envelope` argument, or the payload type is not JSON
                 serializable.
         """
+        self.check_injection()
         kind = envelope.__name__
         try:
             inspect.Signature(list(self.parameters.values())).bind(None)
@@ -572,6 +587,7 @@ class Arguments:
 
     def _build(self) -> type[Struct]:
         function = self._function
+        function.check_injection()
         parameters = function.parameters.values()
         types: dict[str, Any] = {}
         for param in parameters:

@@ -16,7 +16,7 @@ from fogactors.features.flows.model import END, START, FlowNode
 from fogactors.features.flows.results import FlowFailure, Outcome, paged_type
 from fogactors.features.flows.typecheck import fits, type_name
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work
+from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work, call_advice
 from fogactors.tasks.unawaited import must_await
 from fogactors.wire.calls import from_json, to_json
 
@@ -308,6 +308,8 @@ def gather(members: object, *extra: object, into: Step[Any] | None = None, error
 def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _Gather[Any] | _Guarded[Any]:
     if isinstance(step, TaskDef):
         return cast("TaskDef[..., Any]", step).partial()
+    if isinstance(step, str):
+        raise FlowDefinitionError(f"{step!r:.80} is not a valid flow step; {call_advice(step)}")
     if isinstance(step, (list, Iterator)):
         raise FlowDefinitionError(
             "a list or a generator is not a valid flow step; "

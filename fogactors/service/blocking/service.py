@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
-from fogactors.errors import FogError
+from fogactors.errors import FogError, UsageError
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.blocking.loop import check_thread
@@ -17,6 +17,7 @@ from fogactors.tasks.middleware import installed
 from fogactors.tasks.task import TaskCall, TaskDef, Work
 from fogactors.util.bridge import LoopCall
 from fogactors.util.durations import Duration
+from fogactors.util.hints import import_advice
 from fogactors.wire.calls import from_json
 from fogactors.wire.ids import FLOW
 
@@ -322,4 +323,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             The function's return value.
         """
+        if isinstance(function, str):
+            advice = import_advice(function, "blocking.call({}, ...)")
+            raise UsageError(f"call takes a remote function, not {function!r:.80}; {advice}")
         return self.run_in_loop(lambda _: function.call(*args, **kwargs))

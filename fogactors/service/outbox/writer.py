@@ -34,7 +34,7 @@ from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, seconds_until
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.references import has_references
-from fogactors.tasks.task import TaskCall, TaskDef, call_of
+from fogactors.tasks.task import TaskCall, call_advice
 from fogactors.tasks.times import check_deadline
 from fogactors.util.clock import unix_time, utc_now
 from fogactors.util.entropy import random_hex
@@ -97,12 +97,11 @@ class OutboxWriter:
         """Return a context manager that validates work, and runs its submit hooks around the block."""
         if isinstance(work, Flow):
             return self._drafting_flow(work)
-        if isinstance(work, TaskDef):
-            raise TaskDefinitionError(f"an outbox takes a task with its arguments; pass {work.__name__}.call(...)")
-        call = call_of(work, (), {})
-        if call.task.returns_flow:
-            return self._drafting_flow(chain(call))
-        return self._drafting_task(call)
+        if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TaskDefinitionError(f"an outbox takes a call or a flow, not {work!r:.80}; {call_advice(work)}")
+        if work.task.returns_flow:
+            return self._drafting_flow(chain(work))
+        return self._drafting_task(work)
 
     @contextmanager
     def _drafting_task(self, call: TaskCall[R]) -> Generator[_Draft[R]]:

@@ -263,6 +263,11 @@ class Transactions(WithService):
             with self.assertRaisesMessage(TaskDefinitionError, ".call("):
                 outbox.submit(count)
 
+    def test_model_argument_suggests_its_primary_key(self):
+        for value in (ContentType(), ContentType.objects.all()):
+            with self.assertRaisesMessage(TaskArgumentError, "primary key"):
+                count.call(value)
+
     def test_child_process_submits_on_commit(self):
         assert jobs.blocking.handle(run(submit_in_process)).result(TIMEOUT_S) == 1
 
