@@ -207,8 +207,9 @@ class ServiceConnection:
             return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.start_timeout_s)
 
         state = self._state
-        if state.client is None and self.is_borrowed:
-            async with state.lock:  # In-process mode starts background jobs while the client is still opening.
+        if state.client is None and (self.is_borrowed or self._loop is not None) and not state.is_closing:
+            # In-process mode runs background jobs and the calls of other threads while the client is still opening.
+            async with state.lock:
                 pass
         if state.client is None:
             await self._connect_in_worker()

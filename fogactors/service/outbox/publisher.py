@@ -105,7 +105,7 @@ class OutboxPublisher:
 
         try:
             self._service.blocking.run_in_loop(start)
-        except FogError as error:
+        except Exception as error:
             self._log_failure(error)
 
     # -- background jobs

@@ -1,5 +1,6 @@
 """Test the outbox on SQLite, with the test kit. The asynchronous engine covers what both kinds of engine share."""
 
+import time
 from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
@@ -314,3 +315,23 @@ async def test_session_of_another_engine_is_rejected(app: App, tmp_path: Path):
 async def test_in_memory_database_is_rejected(app: App):
     with raises(ConfigError, "file"):
         Outbox(app.service, sa.create_engine("sqlite://"), sa.MetaData())
+
+
+async def test_handle_waits_while_the_commit_is_connecting_the_service(app: App):
+    service = Service("script", url="memory://")
+    outbox = Outbox(service, app.sync_engine, app.table.metadata)
+    echo = service.task(app.echo.fn)
+
+    def submit() -> str:
+        with sessionmaker(app.sync_engine).begin() as session:
+            handle = outbox.submit(session, echo.call("a"))
+        deadline = time.monotonic() + TIMEOUT_S
+        while service.internals.connection.pinned_loop is None:  # The workers start after this point.
+            assert time.monotonic() < deadline
+            time.sleep(0)
+        try:
+            return handle.result(TIMEOUT_S)
+        finally:
+            service.blocking.disconnect()
+
+    assert await anyio.to_thread.run_sync(submit) == "a"

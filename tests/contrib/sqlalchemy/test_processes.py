@@ -49,7 +49,11 @@ async def run_client(app: Deployment, services: Services, mode: str, numbers: ra
 
 @pytest.mark.parametrize(
     ("app", "count"),
-    [("postgresql", 2000), pytest.param("sqlite", 2000, marks=pytest.mark.slow)],
+    [
+        ("postgresql", 500),
+        pytest.param("postgresql", 2000, marks=pytest.mark.slow),
+        pytest.param("sqlite", 2000, marks=pytest.mark.slow),
+    ],
     indirect=["app"],
 )
 async def test_each_committed_task_has_one_outcome(app: Deployment, count: int):
