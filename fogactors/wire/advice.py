@@ -5,6 +5,7 @@ Classes are recognized by name, because they belong to optional libraries or to 
 
 from __future__ import annotations
 
+from inspect import getmro
 from typing import Any, Final, get_args
 
 _CONTEXT: Final = "fogactors.tasks.context.AttemptContext"
@@ -40,7 +41,7 @@ def _class_names(value: object) -> set[str]:
     # Check the real class first, because `isinstance` would evaluate lazy proxies such as Django's settings.
     if issubclass(kind, type) and isinstance(value, type):
         kind = value
-    names = {f"{base.__module__}.{base.__name__}" for base in kind.__mro__}
+    names = {f"{base.__module__}.{base.__name__}" for base in getmro(kind)}
     if kind.__module__ in ("types", "typing"):
         for part in get_args(value):
             names |= _class_names(part)
