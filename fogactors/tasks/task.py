@@ -853,6 +853,7 @@ def call_of(task: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Task
             fix = "decorate the function with @task"
         elif isinstance(task, str):
             fix = import_advice(task, "submit({}, ...)")
+            fix += "; if this is the task's return value, use submit(task, *args), without calling it"
         else:
             fix = "use submit(task, *args), without calling it"
         raise TaskDefinitionError(f"submit takes a task as its first argument, not {task!r:.80}; {fix}")

@@ -98,13 +98,9 @@ class BlockingService(Facade["Service"]):
         return self.run_in_loop(lambda service: function(service.internals))
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
-        return self.wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
+        return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
 
-    def wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
-        """Return the blocking version of a handle.
-
-        :meta private:
-        """
+    def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
         if handle.endswith(FLOW):
             return BlockingFlowHandle(self._run_on_client, handle)
         wrapped = BlockingHandle(self._run_on_client, handle)
@@ -132,7 +128,7 @@ class BlockingService(Facade["Service"]):
             A blocking handle for the task or flow.
         """
         if not isinstance(task, Work) or isinstance(task, TaskCall) or task.first is None:
-            return self.wrap(self.run_in_loop(lambda service: service.internals.submit(task, *args, **kwargs)))
+            return self._wrap(self.run_in_loop(lambda service: service.internals.submit(task, *args, **kwargs)))
         submission = self.run_in_loop(lambda service: service.internals.submission(task, *args, **kwargs))
         with submission.hooks:
             try:
@@ -156,7 +152,7 @@ class BlockingService(Facade["Service"]):
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
         handles = self.run_in_loop(lambda service: service.submit_many(ready))
-        return [self.wrap(handle) for handle in handles]
+        return [self._wrap(handle) for handle in handles]
 
     def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
         handles = call.args[0].restore_handles(stored, self._service.internals)
@@ -211,7 +207,7 @@ class BlockingService(Facade["Service"]):
                     if isinstance(original, BlockingHandle):
                         yield original
                     else:
-                        yield self.wrap(pending[index])
+                        yield self._wrap(pending[index])
         except GeneratorExit:
             if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
                 with suppress(FogError):

@@ -91,7 +91,7 @@ class OutboxWriter:
                 blocking.run_in_loop(lambda _: self._internals.use(draft.upload))
             if draft.row is not None:
                 insert(draft.row)
-        return blocking.wrap(draft.handle)
+        return blocking._wrap(draft.handle)  # pyright: ignore[reportPrivateUsage] - not for applications
 
     def _drafting(self, work: TaskCall[R] | Flow[R]) -> AbstractContextManager[_Draft[R]]:
         """Return a context manager that validates work, and runs its submit hooks around the block."""
