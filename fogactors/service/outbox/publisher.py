@@ -126,7 +126,12 @@ class OutboxPublisher:
     async def _monitor(self) -> None:
         while True:
             await asyncio.sleep(SWEEPS_PER_CHECK * self._connection.timings.outbox_sweep_s)
-            stalled = await self._query(lambda table: table.count_stalled(STALLED_ATTEMPTS, unix_time() - STALLED_S))
+            query = self._query(lambda table: table.count_stalled(STALLED_ATTEMPTS, unix_time() - STALLED_S))
+            counting = asyncio.create_task(query)
+            try:
+                stalled = await asyncio.shield(counting)
+            finally:
+                await _stop(counting)
             if stalled:
                 raise FogError(f"the outbox cannot publish {stalled} of its rows; see the table's error column")
 
@@ -145,8 +150,7 @@ class OutboxPublisher:
         """Wait briefly for the current drain, so that its rows do not have to wait for their lease to expire."""
         drain = self._drains.get(asyncio.get_running_loop())
         if drain is not None:
-            await asyncio.wait([drain], timeout=FINISH_S)
-            drain.cancel()
+            await _stop(drain)
 
     async def _drain(self, loop: asyncio.AbstractEventLoop) -> Exception | None:
         """Publish the available rows. Return any error instead of raising it, because only sweeps await this task."""
@@ -202,6 +206,14 @@ class OutboxPublisher:
         level = logging.DEBUG if isinstance(error, UsageError) else logging.WARNING
         text = "cannot publish from the outbox of service %s: %s; a worker will retry"
         _log.log(level, text, self._service.name, brief(error_info(error)))
+
+
+async def _stop(task: asyncio.Task[object]) -> None:
+    """Cancel a task unless it finishes soon. Some drivers leak a connection if they are cancelled while opening it."""
+    try:
+        await asyncio.wait([task], timeout=FINISH_S)
+    finally:
+        task.cancel()
 
 
 async def _store_time(client: DirectClient) -> float:
