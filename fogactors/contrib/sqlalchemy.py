@@ -89,12 +89,13 @@ class Outbox:
         return self._writer.write_blocking(work, partial(self._insert, session))
 
     async def _run_queries(self, function: Callable[[Queries], T]) -> T:
-        def run() -> T:
-            with self._engine.begin() as connection:
-                return function(_Queries(connection, self.table, self._service))
-
         # The default limiter may be exhausted by threads that are waiting for the results of these rows.
-        return await anyio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+        limiter = anyio.CapacityLimiter(1)
+        return await anyio.to_thread.run_sync(self._transact, function, abandon_on_cancel=True, limiter=limiter)
+
+    def _transact(self, function: Callable[[Queries], T]) -> T:
+        with self._engine.begin() as connection:
+            return function(_Queries(connection, self.table, self._service))
 
 
 class AsyncOutbox:

@@ -69,6 +69,7 @@ class Guarantee(StrEnum):
     ONE_OWNER = "A task that may have left the site never runs there afterward."
     OFFLOADED = "A task with `offload=True` has one outcome, and runs twice only after a crash or a lost confirm."
     RETURNED = "An offloaded task's messages go where they would have gone from its site."
+    OUTBOX = "Each task of a committed transaction has one outcome"
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
     NO_INTERNAL_ERROR = "No fault causes an internal error"
 

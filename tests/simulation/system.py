@@ -39,6 +39,7 @@ from fogactors.tasks.payloads.index import STATE
 from fogactors.tasks.payloads.served import FOLDER
 from fogactors.wire.sites import site_login, site_topology
 from tests.simulation.app import SITE, build
+from tests.simulation.database import InlineOutbox
 from tests.simulation.history import History
 from tests.simulation.invariants import Guarantee
 from tests.simulation.network import Network
@@ -133,7 +134,10 @@ class System:
         return keys + ([each.name for each in Path(self.up.directory.name, FOLDER).iterdir()] if self.up else [])
 
     def application(self, version: int, **urls: str) -> SimpleNamespace:
-        return build(self.history, self.plan.features, version, **urls)
+        app = build(self.history, self.plan.features, version, **urls)
+        if "outbox" in self.plan.features:
+            app.outbox = InlineOutbox(app.service, Path(self.caches.name, "shop.db"))
+        return app
 
     def report(self, error: BaseException | str) -> None:
         """Record an error that can only be caused by a bug in fogactors."""

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from msgspec import json
+from sqlalchemy.orm import Session
 
 from fogactors import File, Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError
@@ -205,6 +206,33 @@ class PlainTask(Operation):
 def _describe(result: TaskResult) -> str:
     detail = result.error.type if result.error else bytes(result.value or b"").decode()
     return f"{result.state} {detail}".rstrip()
+
+
+class TaskInTransaction(PlainTask):
+    """A task that is submitted through the outbox, in a transaction that may be rolled back."""
+
+    liveness = Guarantee.OUTBOX
+
+    async def run(self) -> None:
+        self.commits = self.rng.random() < 0.7
+        if self.commits:
+            await super().run()
+        else:
+            await self.submit()
+
+    async def submit(self) -> Handle[Any]:
+        with Session(self.app.outbox.engine) as session:
+            handle = self.app.outbox.submit(session, self.app.plain.call(self.job, self.seconds))
+            if self.commits:
+                session.commit()
+        return self.app.service.handle(handle.id)
+
+    async def verify(self, state: FinalState) -> None:
+        self.require(self.commits or not self.runs(), Guarantee.OUTBOX, "it ran after a rollback")
+        await super().verify(state)
+
+    def may_repeat(self, run: Run) -> bool:
+        return bool(self.system.plan.faults)  # Any process may have published the row.
 
 
 class CollectedTask(PlainTask):
@@ -842,6 +870,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "outcomes": (AwaitedOutcome,),
     "submissions": (Submissions,),
     "payloads": (TaskWithFile, FlowWithFile),
+    "outbox": (TaskInTransaction,),
     "sites": (SiteCommand, SiteCommand, SiteBurst),
 }
 """The operations of each feature. An operation that is listed twice is chosen twice as often."""

@@ -1,0 +1,27 @@
+"""The application's database, which holds its transactional outbox. The database itself has no faults."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import sqlalchemy as sa
+
+from fogactors import Service
+from fogactors.contrib.sqlalchemy import Outbox
+from fogactors.service.outbox.table import Queries
+
+T = TypeVar("T")
+
+
+class InlineOutbox(Outbox):
+    """An outbox on SQLite that runs its queries in the event loop, because the simulation cannot run threads."""
+
+    def __init__(self, service: Service, path: Path) -> None:
+        self.engine = sa.create_engine(f"sqlite:///{path}")
+        sa.event.listen(self.engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = OFF"))
+        metadata = sa.MetaData()
+        super().__init__(service, self.engine, metadata)
+        metadata.create_all(self.engine)
+
+    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+        return self._transact(function)
