@@ -475,7 +475,7 @@ def purge(
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     json: Json = False,
 ) -> None:
-    """Cancel the queued and delayed tasks of some queues.
+    """Cancel the queued and delayed tasks in the specified queues.
 
     Shows the number of tasks, and asks for confirmation. Running tasks and tasks that are submitted later are kept."""
     settings = remote_settings()

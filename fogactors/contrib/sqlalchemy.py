@@ -204,7 +204,7 @@ def _insert(
         )
     session.execute(statement, row)
 
-    # A connection has no event that follows its commit, so its rows wait for the next sweep.
+    # A `Connection` has no after-commit event, so its rows wait for the next sweep.
     if isinstance(session, Session):
         if _HAS_ROWS not in session.info:
             session.info[_HAS_ROWS] = set()

@@ -37,7 +37,7 @@ from fogactors.wire.messages import TaskMessage, TaskResult
 BATCH: Final = 100
 """The number of tasks to cancel concurrently."""
 IDLE_S: Final = 5.0
-"""The time in seconds without a delivery after which workers are assumed to have taken a queue's remaining tasks."""
+"""The idle timeout in seconds, after which workers are assumed to have consumed a queue's remaining tasks."""
 MAX_PRESSURE: Final = 0.85
 """The `StoreMemory.pressure` at which a purge stops. Eviction starts at a lower value."""
 CLOSE_S: Final = 3.0
@@ -49,7 +49,7 @@ class PurgePlan:
     """The tasks that a purge will cancel.
 
     Attributes:
-        at: The time of the plan. Tasks that are submitted later are kept.
+        at: The time at which the plan was created. Tasks that are submitted later are kept.
         ready: The number of messages to consume from each queue.
         listed: The pending tasks in the history, by ID. They may include the ready ones.
     """

@@ -314,7 +314,7 @@ class ServiceInternals:
 
 
 def internals_of(service: RelayTarget) -> ServiceInternals:
-    """Return a task's service with its full interface, which the `tasks` package cannot name."""
+    """Return a task's service with its full interface, which the `tasks` package cannot import."""
     if not isinstance(service, ServiceInternals):
         raise TaskDefinitionError(f"{service.name} is not a Service; define the task with `@service.task`")
     return service

@@ -747,7 +747,7 @@ class Service:
     ) -> list[TaskSummary]:
         """Search the history for this service's tasks, as `fogactors task list` does.
 
-        The history can be about a second old. The first search reads all of it, and later ones read only new records.
+        The history can lag by about a second. The first search reads all of it, and later ones read only new records.
 
         Args:
             name: A task, its name, or a pattern such as `shop.*`.
@@ -765,7 +765,7 @@ class Service:
             ConfigError: An option is invalid, or the history is disabled.
             StoreRejected: The store's user does not have the role `operator`.
             StoreUnavailable: The store is unavailable.
-            UsageError: The service is not connected, or the caller is a child process or an actor's turn.
+            UsageError: The service is not connected, or the caller's context does not support searches.
         """
         from fogactors.features.history.search import MAX_LIMIT, task_filter
 

@@ -39,7 +39,7 @@ DJANGO_STATE: Final = ".django"
 DONE: Final = "fog:done:"
 """The prefix of the channels on which results are announced. See `notification_of`."""
 PUSHED: Final = ".pushed"
-"""The suffix of the channel that announces pushed results to other clients, so that the submitter is notified once."""
+"""The suffix of the channel that announces pushed results to other clients, without notifying the submitter again."""
 SMALL_BYTES: Final = 2048
 """The maximum size in bytes of a result that is included in its notification."""
 CANCELLED: Final = "fog:cancelled"

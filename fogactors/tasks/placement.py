@@ -20,7 +20,7 @@ from fogactors.tasks.tiers import Amount, Tiers
 
 LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 SITE_MESSAGES: Final = "site-messages"
-"""The size in the placement of the messages that offloaded tasks send to their site. No worker has this size."""
+"""The placement size reserved for the messages that offloaded tasks send to their site. No worker has this size."""
 _SIZE_CLASS: Final = re.compile(r"(?=\d)(?:(\d{1,16}(?:\.\d{1,6})?)cpu)?-?(?:(\d{1,16})mb)?")
 
 

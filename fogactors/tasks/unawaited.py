@@ -2,7 +2,7 @@
 
 Python only warns about such a coroutine, so a task would succeed without having submitted its follow-up task. This
 module uses the same criterion as Python's warning: the coroutine is destroyed before it has started. A coroutine that
-was closed, or that an asyncio task will start later, is therefore not a mistake.
+was closed, or that an asyncio task will start later, is therefore not reported.
 """
 
 from __future__ import annotations

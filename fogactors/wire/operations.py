@@ -1,4 +1,4 @@
-"""The operations that a client without connections has another process perform. Their replies are JSON.
+"""The operations that a client without connections delegates to another process. Their replies are JSON.
 
 A child process sends them to its worker, and an edge site sends them to its gateway. A site and its gateway may run
 different versions, so the tags and the order of the fields must not change.

@@ -1,4 +1,4 @@
-"""Habits from other frameworks cause errors that state what to write instead."""
+"""Idioms from other frameworks raise errors that suggest a fix."""
 
 from typing import Annotated, Any
 

@@ -844,7 +844,7 @@ class SiteBurst(Operation):
                     self.require(values and result is None, Guarantee.OFFLOADED, f"{task_id} was lost: {result}")
 
     def _verify_reports(self) -> None:
-        """Check that the task that each run has submitted ran at the site, even if that run was offloaded."""
+        """Check that each run's follow-up task ran at the site, even if that run was offloaded."""
         reports = self.runs("analyzed")
         for report in reports:
             self.require(report.process.node == SITE, Guarantee.RETURNED, f"{report} ran at the center")

@@ -89,7 +89,7 @@ class Outbox:
         return await anyio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
 
     def _check_database(self, name: object) -> None:
-        """Prevent a test process from taking real rows after Django has switched back from the test database."""
+        """Prevent a test process from leasing real rows after Django has switched back from the test database."""
         if self._database_name not in (None, name):
             raise UsageError(f"database {self._using} has been replaced; disconnect the service when the tests finish")
         self._database_name = name
@@ -98,7 +98,7 @@ class Outbox:
 def _all_rows(using: str) -> Any:
     """Return a queryset for the table. The model cannot be imported earlier, because Django may not be set up."""
     if not apps.is_installed("fogactors.contrib.django"):
-        raise ConfigError('an outbox needs its table; add "fogactors.contrib.django" to INSTALLED_APPS, and migrate')
+        raise ConfigError('an outbox needs a table; add "fogactors.contrib.django" to INSTALLED_APPS and run migrate')
     return apps.get_model("fogactors", "OutboxRow").objects.using(using)
 
 

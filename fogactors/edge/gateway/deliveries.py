@@ -88,7 +88,7 @@ class _Held(NamedTuple):
 
 
 class _Wanted(NamedTuple):
-    """The services whose tasks a site receives, and those whose offloaded tasks' messages it receives."""
+    """The services for which a site receives tasks, and those for which it receives messages from offloaded tasks."""
 
     tasks: list[str]
     messages: list[str]
@@ -127,7 +127,7 @@ class Deliveries:
         return self._latest is not None
 
     def is_granted(self, service: str, placement: Placement) -> bool:
-        """Return whether the site may receive the tasks of a placement that has its name as the label."""
+        """Return whether the site may receive the tasks of a placement whose label is the site's name."""
         enrollment = self._peer.enrollment
         return _Wanted(list(enrollment.runs), list(enrollment.submits)).includes(service, placement)
 
@@ -289,7 +289,7 @@ class Deliveries:
         return False
 
     def _may_overtake_messages(self, result: TaskResult, has_queued_messages: bool) -> bool:
-        """Return whether a result must wait, because the site may lack a message that its task has sent."""
+        """Return whether a result must wait, because the site may not have saved all of the task's messages yet."""
         unsaved = [held for held in self._held if has_site_messages(held.delivery.queue)]
         if any(held.task.causation_id == result.task_id for held in unsaved):
             return True

@@ -1,4 +1,4 @@
-"""The messages that an offloaded task sends, which must go where they would have gone from its site.
+"""The messages that an offloaded task sends, which must be routed as if the task had run at its site.
 
 The central worker wraps each message in a task, and submits it to a queue for the site's messages. The gateway delivers
 that task like any other command, so it survives outages and can have payloads. Instead of running it, the site's inbox

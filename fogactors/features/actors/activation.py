@@ -461,7 +461,7 @@ class Activation:
             await self._host.config.payloads.release(holder)
 
     async def _keep_files(self, message: ActorMessage, dead_letter: DeadLetter) -> None:
-        """Keep the files of a message for as long as its dead letter."""
+        """Keep the files of a message for as long as its dead letter exists."""
         ids = [reference.id for reference in find_references(message.args)]
         try:
             await self._host.config.payloads.index.hold(Holder(dead_letter.id, "dead"), 0, ids, is_forced=True)
@@ -469,7 +469,7 @@ class Activation:
             raise self._block(message, error) from None
 
     def _release_message(self, turn: Turn) -> None:
-        """Release the files of a turn's message after the commit. Those of a timer are released with the timer."""
+        """Release the files of a turn's message after the commit. A timer's files are released with the timer."""
         if has_references(turn.message.args) and self._timer_name is None and not self.is_outbox:
             self._release_after_commit(turn, message_holder(turn.message))
 

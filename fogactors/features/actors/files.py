@@ -15,7 +15,8 @@ from fogactors.wire.messages import ActorMessage
 FILES: Final = "actor-"
 """The prefix of the holders of messages and timers.
 
-A dead letter's ID is this prefix and the ID of its replay, so the turn of the replay releases the dead letter's files.
+A dead letter's ID is this prefix followed by the ID of its replay, so the turn that handles the replay releases the
+dead letter's files.
 """
 DOWNLOAD_S: Final = 600.0
 """The time in seconds for which the files of a reply outlast the reply, so that the caller can download them."""
@@ -27,7 +28,7 @@ def message_holder(message: ActorMessage) -> Holder:
 
 
 def timer_holder(timer: ActorTimer, now_ms: int) -> Holder:
-    """Return the holder of the files in a timer's arguments. The wait for the next run does not count as their age."""
+    """Return the holder of the files in a timer's arguments. The timer's delay does not count toward their age."""
     delay_ms = max(timer.due_ms - now_ms, timer.period_ms)
     return Holder(FILES + timer.series, delay_s=delay_ms / 1000)
 

@@ -55,7 +55,7 @@ class TaskSummary:
 
 
 def task_filter(name: str, state: str, since: Moment | None, until: Moment | None, text: str) -> TaskFilter:
-    """Validate the options of `Service.find_tasks`, and return their filter. Raises `ConfigError`."""
+    """Validate the options of `Service.find_tasks`, and return the corresponding filter. Raises `ConfigError`."""
     if state and state not in STATES:
         raise ConfigError(f"unknown state {state!r}; the states are: {', '.join(STATES)}")
     fields = {"name": name, "state": state, "since": _as_text(since), "until": _as_text(until), "q": text}
@@ -122,7 +122,7 @@ class TaskSearch:
             await self._index.mark_scheduled(now)
 
     async def _read_new_records(self, now: float) -> None:
-        # Stop at the present, because a busy system can write records faster than they are indexed.
+        # Stop at the current time, because a busy system can write records faster than they are indexed.
         end = self._store.clock.now().timestamp() * 1e6
         while True:
             page = await self._store.history.read(self._index.position)

@@ -7,7 +7,7 @@
 | `base` | `Client` | | Defines the operations, and rejects each one by default |
 | `direct` | `DirectClient` | Clients, tasks and handlers | Uses the broker and the store |
 | `site` | `SiteClient` | A central service at an edge site | Uses the site's backlog and its uplink |
-| `child` | `ChildClient` | Tasks with `process=True` | Has the worker's client perform the operation |
+| `child` | `ChildClient` | Tasks with `process=True` | Delegates operations to the worker's client |
 | `turn` | `TurnClient` | The methods of durable actors | Adds messages to the turn's commit |
 | `offload` | `OffloadableClient`, `OffloadedClient` | Tasks with `offload=True` | Sends messages from the task's site |
 """

@@ -76,7 +76,7 @@ class Client:
         raise self.rejection("wait for a task")
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
-        """Return any of the stored results of these tasks. This is an optimization; callers `wait` for the rest."""
+        """Return a subset of these tasks' stored results. This is an optimization; callers `wait` for the rest."""
         return []
 
     async def fetch(self, value: Raw) -> object:

@@ -1,7 +1,7 @@
 """Let a task in a worker's child process use a service through the worker's client.
 
 `ChildClient` runs in the child and turns each call into an operation. `perform` runs that operation in the worker.
-The modules of flows and of the tracker are imported on first use, so that child processes start faster.
+The flow and tracker modules are imported on first use, so that child processes start faster.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ R = TypeVar("R")
 BATCH: Final = 100
 """The maximum number of calls in one request. The worker submits them concurrently."""
 WAIT_S: Final = 2.0
-"""The longest single request for a result, in seconds. A request delays the task's other requests and its exit."""
+"""The maximum duration of one result request, in seconds. A request delays the task's other requests and its exit."""
 
 
 class ChildClient(Client):
@@ -299,7 +299,7 @@ def options_of(call: TaskCall[Any]) -> dict[str, Any]:
     }
 
 
-# -- the worker's end
+# -- the worker side
 
 
 async def perform(operation: ServiceOperation, client: Client) -> object:

@@ -196,7 +196,7 @@ class DirectClient(Client):
             reply.value = pinned(reply.value)
             if not message.idempotency_key:  # Otherwise, a later ask may receive the same reply.
                 await self.payloads.release(reply_holder(message, 0).name)
-        if has_references(message.args):  # No turn in this store releases a duplicate, or a site's ask.
+        if has_references(message.args):  # No local turn releases the files of a duplicate or of a site's ask.
             await self.payloads.release(message_holder(message).name)
         return reply
 
@@ -283,5 +283,5 @@ class DirectClient(Client):
             await self.store.holds.hold(holder, [task_id], seconds)
 
     async def release_results(self, holder: str) -> None:
-        """Let the results that `hold_result` has kept expire."""
+        """Release the results held by `hold_result`, so that they can expire."""
         await self.store.holds.release(holder, self.submitter.components.result_ttl_s)

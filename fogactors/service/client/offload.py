@@ -1,8 +1,8 @@
 """The clients of tasks with `offload=True`, whose effects must not depend on where they run.
 
-Such a task may send messages, which always start from its site; see `fogactors.edge.offload.messages`. It may not wait
-for a reply, because the site may be unreachable from the center. That applies to every run, so that the error does not
-first appear under load.
+Such a task may send messages, which are always routed from its site; see `fogactors.edge.offload.messages`. It cannot
+wait for a reply, because the site may be unreachable from the center. This restriction applies to every run, so that
+the error does not first appear under load.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ R = TypeVar("R")
 def use_offloadable(
     service: ServiceInternals, held: HeldTask, operation: Callable[[Client], Awaitable[R]]
 ) -> Awaitable[R]:
-    """Run an operation on `service` for a running task that may be offloaded, or has been."""
+    """Run an operation on `service` for a running task that is offloadable or has been offloaded."""
     task = held.task
     if not held.definition.settings.offload:
         # Otherwise, a site could divert the messages of any central task to itself by offering that task.
@@ -140,7 +140,7 @@ class OffloadedClient(DeferringClient):
             await self._direct.submit_raw(DELIVER, args, tier=str(placement), offload_ticket=self._task.offload_ticket)
 
 
-# -- the site's end
+# -- the site side
 
 
 @asynccontextmanager

@@ -92,7 +92,7 @@ class TurnClient(DeferringClient):
             await self._direct.payloads.store_references(message.args, holder)
         turn.tell(message.address, body)
 
-    # -- operations that return a reply, and therefore take effect immediately
+    # -- operations that take effect immediately
 
     async def upload(self, task_id: str, args: Raw) -> None:
         await self._direct.upload(task_id, args)

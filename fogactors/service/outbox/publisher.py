@@ -1,7 +1,7 @@
 """Publish the committed rows of an outbox, and delete them.
 
 A client drains the table after each commit, and workers drain it periodically. Both read the rows on a separate
-connection, so the database alone decides what was committed, whatever happened to savepoints.
+connection, so they see only committed rows, even if a savepoint was rolled back.
 
 A publisher leases its rows instead of keeping them locked. A lock would keep a transaction open during a broker outage,
 which on SQLite blocks every writer. If a publisher crashes, its rows are published again under the same task IDs, and
@@ -44,7 +44,7 @@ FINISH_S: Final = 3.0
 """The time in seconds for which a process continues to publish after it is asked to stop."""
 STALLED_ATTEMPTS: Final = 3
 STALLED_S: Final = 300.0
-"""The number of attempts, or the age in seconds, at which a row is reported."""
+"""The number of attempts, or the age in seconds, at which a row is reported as stalled."""
 SWEEPS_PER_CHECK: Final = 5
 
 _log: Final = logging.getLogger("fogactors.outbox")
@@ -56,7 +56,7 @@ class OutboxPublisher:
 
     Args:
         service: The service whose rows to publish.
-        run_queries: The access to the table.
+        run_queries: The function that runs queries on the table.
         on: The label or node name that a worker must have to sweep the table, or `None` for every worker.
 
     Raises:

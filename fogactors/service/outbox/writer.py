@@ -84,7 +84,7 @@ class OutboxWriter:
         return draft.handle
 
     def write_blocking(self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], object]) -> BlockingHandle[R]:
-        """Do the same as `write`, in synchronous code."""
+        """Perform the same steps as `write` synchronously."""
         blocking = self._service.blocking
         with self._drafting(work) as draft:
             if draft.uploads:

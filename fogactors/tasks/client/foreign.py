@@ -1,4 +1,4 @@
-"""The subscription to the results of *foreign* tasks, whose IDs another submitter or the application has chosen.
+"""The subscription to the results of *foreign* tasks, whose IDs were chosen by another submitter or by the application.
 
 A task's ID determines the channel on which its result is announced, so any process can subscribe to it. On Redis, each
 subscription needs a connection. All foreign channels therefore share one, which is replaced when the channels change.

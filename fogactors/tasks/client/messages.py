@@ -1,4 +1,4 @@
-"""Create and check the messages of new tasks. Nothing here needs a connection."""
+"""Create and check the messages of new tasks. This module requires no connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fogactors.wire.messages import TaskMessage, initial_hops
 
 
 class TaskRouter:
-    """The rules that assign tasks to queues. Its methods are thread-safe.
+    """The rules that assign tasks to queues. All methods are thread-safe.
 
     Attributes:
         select_tier: A cached version of `place`.

@@ -363,7 +363,7 @@ class Tracker:
 
 
 async def record_due_time(store: Store, task_id: str, now: datetime, delay_s: float) -> None:
-    """Make a delayed task report `scheduled`. Store errors are ignored, because the task is already published."""
+    """Mark a delayed task as `scheduled`. Store errors are ignored, because the task is already published."""
     if delay_s >= RETRY_STEPS_S[0] and store.is_shared:
         with suppress(StoreError):
             await within(store.round_trip.extend(OPTIONAL_REQUEST_S), store.statuses.schedule(task_id, now, delay_s))

@@ -256,7 +256,7 @@ ServiceOperation = (
     | ReserveFlow
     | ReadFlowResults
 )
-"""The operations that edge sites also relay, and those for which a site uses its own broker and store instead."""
+"""The operations on a service. Edge sites relay only `operations.Operation`, and perform the others locally."""
 Operation = GetStep | PutStep | ServiceOperation
 
 

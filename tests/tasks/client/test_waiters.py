@@ -24,7 +24,7 @@ def small_limits(monkeypatch):
 
 
 def foreign_ids() -> list[str]:
-    """Return the IDs of another submitter."""
+    """Return task IDs that belong to another submitter."""
     ids = TaskIds()
     return [ids.new() for _ in range(WAITERS)]
 
