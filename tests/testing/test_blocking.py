@@ -39,10 +39,10 @@ def test_injected_failures_create_a_dead_letter():
 
 def test_clock_controls_delays_and_schedules():
     with shop.testing(skip_delays=False) as fog:
+        assert len(fog.run_schedules(hours=3, timeout=30)) == 3
         handle = shop.blocking.submit(charge.options(delay_s=256), 7)
         fog.advance(256)
         assert handle.result(30) == 7
-        assert len(fog.run_schedules(hours=3, timeout=30)) == 3
 
 
 def test_each_block_starts_an_empty_system():

@@ -244,7 +244,7 @@ async def test_flow_can_be_cancelled_before_it_leaves_the_outbox(shop):
         (lambda job, app: (app.double.call(1), job.done, job.done, 1), "receives TaskFailure"),
         (lambda job, app: (app.double.call(1), job.done, job.failed), "followed by 0 further arguments"),
         (lambda job, app: (app.double.call(1), job.done, job.failed, "1"), "argument 'index'"),
-        (lambda job, app: (app.double, job.done, job.failed, 1), r"takes a task\.call"),
+        (lambda job, app: (app.double, job.done, job.failed, 1), r"write `double\.call"),
     ],
 )
 async def test_mismatched_handler_fails_the_turn(shop, app, arguments, text):
