@@ -738,11 +738,11 @@ class Service:
     async def find_tasks(
         self,
         *,
-        name: TaskDef[..., Any] | str = "",
-        state: str = "",
+        name: TaskDef[..., Any] | str | None = None,
+        state: str | None = None,
         since: Moment | None = None,
         until: Moment | None = None,
-        text: str = "",
+        text: str | None = None,
         limit: int = 50,
     ) -> list[TaskSummary]:
         """Search the history for this service's tasks, as `fogactors task list` does.
@@ -750,10 +750,10 @@ class Service:
         The history can lag by about a second. The first search reads all of it, and later ones read only new records.
 
         Args:
-            name: A task, its name, or a pattern such as `shop.*`.
+            name: A task, its full name, or a pattern such as `shop.*`.
             state: One of the states of `TaskSummary`, such as `failed`.
             since: The earliest time of a task's latest record: an aware `datetime`, or an age such as
-                `timedelta(hours=2)` or `"2h"`.
+                `timedelta(hours=2)`, `7200` or `"2h"`.
             until: The latest time of that record, in the same forms.
             text: Words that must all appear in the ID, name, arguments or error. `key=value` matches an argument.
             limit: The maximum number of tasks, up to 10,000. Defaults to 50.
@@ -772,7 +772,7 @@ class Service:
         if not 1 <= limit <= MAX_LIMIT:
             raise ConfigError(f"limit must be from 1 to {MAX_LIMIT}, not {limit}; use `until` to read older tasks")
         pattern = name.name if isinstance(name, TaskDef) else name
-        wanted = task_filter(pattern, state, since, until, text)
+        wanted = task_filter(pattern or "", state or "", since, until, text or "")
         return await self.internals.use(lambda client: client.find_tasks(wanted, limit))
 
     async def nodes(self, label: str | None = None) -> list[Node]:

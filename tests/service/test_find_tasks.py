@@ -34,6 +34,7 @@ def test_tasks_are_found_by_name_time_and_text():
         assert found(name=charge) == found(name="shop.*") == found(since=timedelta(hours=1)) == [second, first]
         assert found(since=between) == found(limit=1) == found(text="cents=8") == [second]
         assert found(until=between) == [first]
+        assert found(name=None, state=None, text=None, since=3600) == [second, first]
         assert found(name=send) == found(until="1h") == []
 
 

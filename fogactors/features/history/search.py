@@ -14,12 +14,13 @@ from fogactors.errors import ConfigError, StoreRejected
 from fogactors.features.history.index import STATES, Index, Row, TaskFilter
 from fogactors.features.history.redaction import Redactor
 from fogactors.store import Store
+from fogactors.util.durations import to_seconds
 
 MAX_LIMIT: Final = 10_000
 CLOSE_S: Final = 3.0
 
-Moment = datetime | timedelta | str
-"""A time, an age, or either of them as text, such as `2h`."""
+Moment = datetime | timedelta | float | str
+"""A time, an age (in seconds, if it is a number), or either of them as text, such as `2h`."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -68,8 +69,8 @@ def task_filter(name: str, state: str, since: Moment | None, until: Moment | Non
 
 
 def _as_text(moment: Moment | None) -> str:
-    if isinstance(moment, timedelta):
-        return f"{moment.total_seconds():.0f}s"
+    if isinstance(moment, timedelta | int | float):
+        return f"{to_seconds(moment):.0f}s"
     if isinstance(moment, datetime):
         if moment.tzinfo is None:
             raise ConfigError(f"the time {moment} has no time zone; use a value such as datetime.now(UTC)")

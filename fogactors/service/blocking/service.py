@@ -217,20 +217,20 @@ class BlockingService(Facade["Service"]):
     def find_tasks(
         self,
         *,
-        name: TaskDef[..., Any] | str = "",
-        state: str = "",
+        name: TaskDef[..., Any] | str | None = None,
+        state: str | None = None,
         since: Moment | None = None,
         until: Moment | None = None,
-        text: str = "",
+        text: str | None = None,
         limit: int = 50,
     ) -> list[TaskSummary]:
         """Search the history for the service's tasks. See `Service.find_tasks`.
 
         Args:
-            name: A task, its name, or a pattern such as `shop.*`.
+            name: A task, its full name, or a pattern such as `shop.*`.
             state: One of the states of `TaskSummary`, such as `failed`.
             since: The earliest time of a task's latest record: an aware `datetime`, or an age such as
-                `timedelta(hours=2)` or `"2h"`.
+                `timedelta(hours=2)`, `7200` or `"2h"`.
             until: The latest time of that record, in the same forms.
             text: Words that must all appear in the ID, name, arguments or error. `key=value` matches an argument.
             limit: The maximum number of tasks, up to 10,000. Defaults to 50.
