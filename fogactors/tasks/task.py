@@ -866,7 +866,8 @@ def call_advice(value: object) -> str:
     """Return what to write instead of a value that was passed where a `task.call(...)` is required."""
     if isinstance(value, str):
         return import_advice(value, "{}.call(...)")
-    return f"write `{getattr(value, '__name__', 'task')}.call(...)`"
+    name = value.__name__ if isinstance(value, TaskDef) else "task"
+    return f"write `{name}.call(...)`"
 
 
 class PartialCall(Struct, Generic[R], frozen=True):
