@@ -19,6 +19,7 @@ from fogactors.service.outbox.publisher import OutboxPublisher
 from fogactors.service.outbox.table import TABLE_NAME, Lease, LeasedRow, Queries
 from fogactors.service.outbox.writer import OutboxWriter, Row
 from fogactors.tasks.task import TaskCall
+from fogactors.tasks.unawaited import must_await
 
 __all__ = ["AsyncOutbox", "Outbox"]
 
@@ -130,6 +131,7 @@ class AsyncOutbox:
     async def submit(self, session: _AsyncTransaction, work: Flow[R], /) -> FlowHandle[R]: ...
     @overload
     async def submit(self, session: _AsyncTransaction, work: TaskCall[R], /) -> Handle[R]: ...
+    @must_await()
     async def submit(self, session: _AsyncTransaction, work: TaskCall[R] | Flow[R], /) -> Handle[R]:
         """Submit a task or a flow if, and only if, the session's transaction commits.
 

@@ -21,6 +21,7 @@ from fogactors import (
     Middleware,
     Outgoing,
     Service,
+    TaskFailed,
     add_middleware,
     chain,
     gather,
@@ -238,6 +239,18 @@ async def test_work_from_a_task_keeps_its_correlation_id(app: App, wrap):
     async with app.service.testing():
         handle = await parent.submit()
         assert await handle.result(TIMEOUT_S) == handle.id
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_unawaited_submission_fails_the_task(app: App):
+    @app.service.task
+    async def forget() -> None:
+        async with app.sessions.begin() as session:
+            _ = app.outbox.submit(session, app.echo.call("a"))
+
+    async with app.service.testing():
+        with raises(TaskFailed, "NotAwaited"):
+            await (await forget.submit()).result(TIMEOUT_S)
 
 
 async def test_rejected_publish_is_retried(app: App):
