@@ -204,7 +204,9 @@ def _insert(
             "the session uses a different engine from the outbox, so its rows might never be published; "
             "create the outbox with the session's engine"
         )
-    session.execute(statement, row)
+    # The session may use the schema of a tenant, which no publisher reads.
+    schemas = engine.get_execution_options().get("schema_translate_map")
+    session.execute(statement, row, execution_options={"schema_translate_map": schemas})
 
     # A `Connection` has no after-commit event, so its rows wait for the next sweep.
     if isinstance(session, Session):

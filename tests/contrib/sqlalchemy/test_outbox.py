@@ -325,6 +325,16 @@ async def test_session_of_another_engine_is_rejected(app: App, tmp_path: Path):
         await app.commit(app.echo.call("a"))
 
 
+async def test_row_is_not_saved_in_the_schema_of_a_tenant(app: App):
+    tenant_engine = app.engine.execution_options(schema_translate_map={None: "tenant"})
+    async with tenant_engine.begin() as connection:
+        await connection.execute(sa.text("ATTACH ':memory:' AS tenant"))
+        await connection.run_sync(app.table.create)
+        app.sessions = async_sessionmaker(connection)
+        handle = await app.commit(app.echo.call("a"))
+    assert [row.task_id for row in await app.rows()] == [handle.id]
+
+
 async def test_in_memory_database_is_rejected(app: App):
     with raises(ConfigError, "file"):
         Outbox(app.service, sa.create_engine("sqlite://"), sa.MetaData())
