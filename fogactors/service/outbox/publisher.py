@@ -185,7 +185,8 @@ class OutboxPublisher:
         def settle(table: Queries) -> None:
             table.delete([row.id for row in rows if row not in failed])
             for row, error in failed.items():
-                table.postpone(row.id, finished + self._retry_delay_s(row), brief(error_info(error)))
+                text = brief(error_info(error)).replace("\0", r"\x00")  # PostgreSQL rejects NUL in text.
+                table.postpone(row.id, finished + self._retry_delay_s(row), text)
 
         await self._query(settle)
         if failed:

@@ -248,6 +248,10 @@ class Transactions(WithService):
             eventually(lambda: OutboxRow.objects.count() == 1 and OutboxRow.objects.get().error)
             eventually(lambda: any("1 of its rows" in str(vars(record)) for record in logs.records))
 
+    def test_error_with_a_nul_character_is_recorded(self):
+        OutboxRow.objects.create(id="damaged", service="checks", body=rb'{"type":"\u0000"}', created=0)
+        eventually(lambda: OutboxRow.objects.get().error)
+
     def test_locked_row_does_not_block_others(self):
         with transaction.atomic("persistent"):
             OutboxRow.objects.create(id="locked", service="checks", body=b"?", created=0)
