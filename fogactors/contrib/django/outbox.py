@@ -81,6 +81,7 @@ class Outbox:
             database = connections[self._using]
             self._check_database(database.settings_dict["NAME"])
             try:
+                database.set_autocommit(True)  # With `AUTOCOMMIT = False`, even `atomic` does not commit.
                 return function(_Queries(self._using, self._service))
             finally:
                 database.close()  # Connections belong to threads, and the next query may run in another thread.

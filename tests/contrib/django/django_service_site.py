@@ -276,6 +276,26 @@ class Transactions(WithService):
         assert jobs.blocking.handle(run(submit_in_process)).result(TIMEOUT_S) == 1
 
 
+class DatabaseOptions(TransactionTestCase):
+    databases = "__all__"
+
+    def check_row_is_published_and_deleted(self, alias):
+        service = Service(alias)
+        other_outbox = Outbox(service, using=alias)
+
+        @service.task
+        async def ping() -> None: ...
+
+        with service.blocking:
+            handle = other_outbox.submit(ping.call())
+            transaction.commit(alias)
+            handle.result(TIMEOUT_S)
+            eventually(lambda: not OutboxRow.objects.exists())
+
+    def test_outbox_works_without_autocommit(self):
+        self.check_row_is_published_and_deleted("manual")
+
+
 class TestKit(TestCase):
     async def test_async_task_shares_the_open_test_transaction(self):
         await ContentType.objects.acreate(app_label="uncommitted", model="a")

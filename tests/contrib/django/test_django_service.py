@@ -22,6 +22,7 @@ DATABASES = {
     "default": default,
     "persistent": {**mirror, "CONN_MAX_AGE": None},
     "checked": {**mirror, "CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": True},
+    "manual": {**mirror, "AUTOCOMMIT": False},
     "pooled": {**mirror, "OPTIONS": {"pool": {"min_size": 1, "max_size": 1, "timeout": 20}}},
 }
 """
