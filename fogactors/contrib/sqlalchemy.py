@@ -95,7 +95,7 @@ class Outbox:
         return await anyio.to_thread.run_sync(self._transact, function, abandon_on_cancel=True, limiter=limiter)
 
     def _transact(self, function: Callable[[Queries], T]) -> T:
-        with self._engine.begin() as connection:
+        with self._engine.connect() as connection, _begin(connection):
             return function(_Queries(connection, self.table, self._service))
 
 
@@ -155,10 +155,18 @@ class AsyncOutbox:
 
     async def _run_queries(self, function: Callable[[Queries], T]) -> T:
         def run(connection: sa.Connection) -> T:
-            return function(_Queries(connection, self.table, self._service))
+            with _begin(connection):
+                return function(_Queries(connection, self.table, self._service))
 
-        async with self._engine.begin() as connection:
+        async with self._engine.connect() as connection:
             return await connection.run_sync(run)
+
+
+def _begin(connection: sa.Connection) -> sa.RootTransaction:
+    """Start a publisher's transaction. The pool restores the application's isolation level afterward."""
+    if connection.dialect.name == "postgresql":  # At a stricter level, concurrent publishers abort each other.
+        connection.execution_options(isolation_level="READ COMMITTED")
+    return connection.begin()
 
 
 def _check_pool(engine: sa.Engine) -> None:

@@ -3,8 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar, overload
 
 import anyio.to_thread
@@ -82,7 +82,8 @@ class Outbox:
             self._check_database(database.settings_dict["NAME"])
             try:
                 database.set_autocommit(True)  # With `AUTOCOMMIT = False`, even `atomic` does not commit.
-                return function(_Queries(self._using, self._service))
+                with _transaction(self._using):
+                    return function(_Queries(self._using, self._service))
             finally:
                 database.close()  # Connections belong to threads, and the next query may run in another thread.
 
@@ -103,6 +104,17 @@ def _all_rows(using: str) -> Any:
     return apps.get_model("fogactors", "OutboxRow").objects.using(using)
 
 
+@contextmanager
+def _transaction(using: str) -> Generator[None]:
+    """Open a transaction, except on SQLite, which fails instead of waiting if a transaction reads before it writes."""
+    database = connections[using]
+    with transaction.atomic(using) if database.features.has_select_for_update else nullcontext():
+        if database.vendor == "postgresql":  # At a stricter level, concurrent publishers abort each other.
+            with database.cursor() as cursor:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        yield
+
+
 class _Queries:
     """The implementation of `Queries` on the current thread's connection."""
 
@@ -113,14 +125,12 @@ class _Queries:
     def lease(self, lease: Lease) -> list[LeasedRow]:
         available = self._rows.exclude(due__range=(lease.now, lease.horizon))
         first = available.select_for_update(skip_locked=True).order_by("due", "created")
-        # SQLite has no row locks, and fails instead of waiting if a transaction reads before it writes. The update
-        # therefore repeats the condition.
-        has_row_locks = connections[self._using].features.has_select_for_update
-        with transaction.atomic(self._using) if has_row_locks else nullcontext():
-            row_ids = list(first.values_list("id", flat=True)[: lease.limit])
-            if not row_ids:
-                return []
-            available.filter(id__in=row_ids).update(due=lease.until, lease=lease.token, attempts=F("attempts") + 1)
+        row_ids = list(first.values_list("id", flat=True)[: lease.limit])
+        if not row_ids:
+            return []
+
+        # SQLite has no row locks, so another publisher may have leased some of these rows in the meantime.
+        available.filter(id__in=row_ids).update(due=lease.until, lease=lease.token, attempts=F("attempts") + 1)
         leased = self._rows.filter(id__in=row_ids, lease=lease.token).order_by("created")
         return [LeasedRow(row.id, bytes(row.body), row.attempts) for row in leased]
 

@@ -295,6 +295,13 @@ class DatabaseOptions(TransactionTestCase):
     def test_outbox_works_without_autocommit(self):
         self.check_row_is_published_and_deleted("manual")
 
+    def test_publisher_does_not_use_serializable_transactions(self):
+        condition = "attempts = 0 OR current_setting('transaction_isolation') = 'read committed'"
+        cursor = self.enterContext(connections["default"].cursor())
+        cursor.execute(f"ALTER TABLE fogactors_outbox ADD CONSTRAINT isolation CHECK ({condition})")
+        self.addCleanup(cursor.execute, "ALTER TABLE fogactors_outbox DROP CONSTRAINT isolation")
+        self.check_row_is_published_and_deleted("serializable")
+
 
 class TestKit(TestCase):
     async def test_async_task_shares_the_open_test_transaction(self):

@@ -23,6 +23,7 @@ DATABASES = {
     "persistent": {**mirror, "CONN_MAX_AGE": None},
     "checked": {**mirror, "CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": True},
     "manual": {**mirror, "AUTOCOMMIT": False},
+    "serializable": {**mirror, "OPTIONS": {"options": "-c default_transaction_isolation=serializable"}},
     "pooled": {**mirror, "OPTIONS": {"pool": {"min_size": 1, "max_size": 1, "timeout": 20}}},
 }
 """

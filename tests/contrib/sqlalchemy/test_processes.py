@@ -11,11 +11,14 @@ from typing import Any
 import anyio
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
+from fogactors import Service
+from fogactors.contrib.sqlalchemy import AsyncOutbox
 from tests.support.deployment import Deployment
 from tests.support.errors import Mentions
 from tests.support.fog import Fog, Services
-from tests.support.polling import eventually
+from tests.support.polling import TIMEOUT_S, eventually
 from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -83,6 +86,28 @@ async def test_each_committed_task_has_one_outcome(app: Deployment, count: int):
     assert results == [order.name for order in orders]
     assert set(results) == expected
     assert set((app.fog.folder / "runs").read_text().split()) == expected
+
+
+@pytest.mark.parametrize("app", ["postgresql"], indirect=True)
+async def test_only_the_application_uses_serializable_transactions(app: Deployment):
+    service = Service("strict")
+    engine = create_async_engine(app.code.URL, isolation_level="SERIALIZABLE", pool_size=1, max_overflow=0)
+    outbox = AsyncOutbox(service, engine, app.code.metadata)
+
+    @service.task
+    async def isolation_level() -> str:
+        async with engine.connect() as connection:
+            return await connection.get_isolation_level()
+
+    condition = "attempts = 0 OR current_setting('transaction_isolation') = 'read committed'"
+    try:
+        async with engine.begin() as connection:
+            await connection.execute(sa.text(f"ALTER TABLE fogactors_outbox ADD CHECK ({condition})"))
+            handle = await outbox.submit(connection, isolation_level.call())
+        async with service.testing():
+            assert await handle.result(TIMEOUT_S) == "SERIALIZABLE"
+    finally:
+        await engine.dispose()
 
 
 async def test_payloads_from_a_child_process_reach_another_machine(app: Deployment, monkeypatch: pytest.MonkeyPatch):
