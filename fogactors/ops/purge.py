@@ -31,6 +31,7 @@ from fogactors.runtime.connect import Clients
 from fogactors.store import Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.routes import has_site_messages
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage, TaskResult
 
@@ -72,7 +73,8 @@ async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") 
         ConfigError: A pattern matches no task queue.
     """
     report = await read_queues(clients, patterns)
-    queues = [queue.name for queue in report.queues if queue.has_tasks]
+    # The messages for a site are the effects of tasks that have already run, and include events and actor messages.
+    queues = [queue.name for queue in report.queues if queue.has_tasks and not has_site_messages(queue.name)]
     for pattern in patterns:
         if not any(fnmatchcase(queue, pattern) for queue in queues):
             raise ConfigError(f"no task queue matches {pattern!r}; run `fogactors queues --all` to list the queues")

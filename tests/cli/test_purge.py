@@ -5,8 +5,10 @@ import os
 from uuid import uuid4
 
 import pytest
+from msgspec import Raw
 
 from fogactors import Service, chain
+from fogactors.edge.offload.messages import DELIVER
 from fogactors.ops.purge import BATCH, Purge, plan_purge
 from fogactors.runtime.config.settings import load
 from fogactors.runtime.connect import connect
@@ -82,6 +84,17 @@ async def test_purge_keeps_later_tasks_and_other_names(name):
         await Purge(await clients.open_bus(), await clients.open_store(), plan, settings).run()
         kept = [task.id for task in await shop.find_tasks(state="queued")]
         assert kept == ([later, other_name] if name else [later])
+
+
+async def test_wildcard_keeps_the_messages_for_a_site(fog):
+    shop = new_service()
+    charge = shop.task(work)
+    async with shop:
+        await charge.submit()
+        await shop.internals.use(lambda client: client.submit_raw(DELIVER, Raw(b"{}"), tier="site-messages@north"))
+    done = await fog.run("task", "purge", f"work.{shop.name}*", "--yes", "--json")
+    assert json.loads(done.out)["cancelled"] == 1
+    assert await ready(fog.services, f"work.{shop.name}.site-messages@north") == 1
 
 
 async def test_purge_rejects_a_queue_without_tasks(fog):
