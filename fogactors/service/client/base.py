@@ -67,7 +67,7 @@ class Client:
 
     async def upload(self, task_id: str, args: Raw) -> None:
         """Store the payloads of a task that is saved in a database outbox, so that any process can publish it."""
-        raise self.rejection("save a file or a large argument in an outbox")
+        raise self.rejection("use an outbox")
 
     # -- the operations of handles
 

@@ -57,7 +57,8 @@ def use_offloadable(
     return own.connection.run(lambda direct: operation(OffloadedClient(direct, task, service.name)))
 
 
-def _rejection(task: TaskMessage, action: str) -> UsageError:
+def offload_rejection(task: TaskMessage, action: str) -> UsageError:
+    """Return the error for an action that an offloadable task may not perform."""
     return UsageError(
         f"task {task.name} has offload=True, so it cannot {action}, because it may run at the center while its site "
         "is unreachable; pass the data as an argument, or submit a task without offload=True that does this"
@@ -72,7 +73,7 @@ class OffloadableClient(Client):
         self._task = task
 
     def rejection(self, action: str) -> UsageError:
-        return _rejection(self._task, action)
+        return offload_rejection(self._task, action)
 
     async def submit(self, call: TaskCall[R]) -> Handle[R]:
         return await self._direct.submit(call)
@@ -117,7 +118,7 @@ class OffloadedClient(DeferringClient):
         self._service = service
 
     def rejection(self, action: str) -> UsageError:
-        return _rejection(self._task, action)
+        return offload_rejection(self._task, action)
 
     async def _save_task(self, task: TaskMessage) -> None:
         await self._send_to_site(ReturnedMessage(self._service, task=task))

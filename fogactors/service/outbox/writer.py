@@ -26,6 +26,7 @@ from fogactors.runtime.connect import routes_of, tiers_of
 from fogactors.service.blocking.handle import BlockingHandle
 from fogactors.service.client.base import Client
 from fogactors.service.client.child import route_in_worker
+from fogactors.service.client.offload import offload_rejection
 from fogactors.service.connection import remote_hosts
 from fogactors.service.outbox.table import SavedFlow, SavedTask, SavedWork
 from fogactors.service.service import Service
@@ -34,6 +35,9 @@ from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, seconds_until
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.process.channel import channel
+from fogactors.tasks.process.frames import UploadPayloads
+from fogactors.tasks.slot import offloadable_task
 from fogactors.tasks.task import TaskCall, call_advice
 from fogactors.tasks.times import check_deadline
 from fogactors.util.clock import unix_time, utc_now
@@ -95,6 +99,7 @@ class OutboxWriter:
 
     def _drafting(self, work: TaskCall[R] | Flow[R]) -> AbstractContextManager[_Draft[R]]:
         """Return a context manager that validates work, and runs its submit hooks around the block."""
+        self._check_context()
         if isinstance(work, Flow):
             return self._drafting_flow(work)
         if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -102,6 +107,14 @@ class OutboxWriter:
         if work.task.returns_flow:
             return self._drafting_flow(chain(work))
         return self._drafting_task(work)
+
+    def _check_context(self) -> None:
+        """Reject every run of an offloadable task, because a row that it saves at the center would stay there."""
+        held = offloadable_task()
+        if held is not None:
+            raise offload_rejection(held.task, "use an outbox")
+        if self._internals.is_relayed:  # Only the worker has the task's options, so let it check an empty upload.
+            channel.request(UploadPayloads("", b""), self._service.name)
 
     @contextmanager
     def _drafting_task(self, call: TaskCall[R]) -> Generator[_Draft[R]]:

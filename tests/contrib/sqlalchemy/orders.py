@@ -52,6 +52,17 @@ def submit_payloads(size: int) -> list[str]:
         ]
 
 
+@service.task(offload=True)
+def offloadable() -> None:
+    with Session(engine) as session, session.begin():
+        place(session, "offloadable")
+
+
+@service.task(offload=True, process=True)
+def offloadable_in_process() -> None:
+    offloadable()
+
+
 def place(session: Session, name: str) -> None:
     handle = outbox.submit(session, ship.call(name))
     session.execute(orders.insert().values(name=name, task_id=handle.id))

@@ -13,10 +13,10 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fogactors import Service
+from fogactors import Service, TaskFailed
 from fogactors.contrib.sqlalchemy import AsyncOutbox
 from tests.support.deployment import Deployment
-from tests.support.errors import Mentions
+from tests.support.errors import Mentions, raises
 from tests.support.fog import Fog, Services
 from tests.support.polling import TIMEOUT_S, eventually
 from tests.support.proxy import TcpProxy
@@ -125,6 +125,14 @@ async def test_payloads_from_a_child_process_reach_another_machine(app: Deployme
         receiver = await start("receiver")
         assert [await app.service.handle(each).result(WAIT_S) for each in ids] == [3_000_000] * 2
     assert (await receiver.stop()).code == 0
+
+
+async def test_offloadable_task_cannot_use_an_outbox(app: Deployment):
+    await app.workers(1, EXECUTOR__PROCESSES="1")
+    async with app.service:
+        for task in (app.code.offloadable, app.code.offloadable_in_process):
+            with raises(TaskFailed, "offload=True", "outbox"):
+                await (await task.submit()).result(WAIT_S)
 
 
 async def test_worker_with_a_process_per_core_reports_a_stalled_outbox(app: Deployment):
