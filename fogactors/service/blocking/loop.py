@@ -33,8 +33,11 @@ from fogactors.tasks.middleware import installed
 from fogactors.util.bridge import LOOP_STOPPED, LoopCall, in_event_loop, in_new_thread
 from fogactors.util.forks import Process, at_fork, current_process
 
-PAUSE_S: Final = 1.0
-"""The maximum time that a fork waits for the loop to become idle, in seconds."""
+PAUSE_S: Final = 10.0
+"""The maximum time that a fork waits for the loop to become idle, in seconds.
+
+An outbox connects in the background, and the imports of a first connection can take seconds on a busy machine.
+"""
 
 T = TypeVar("T")
 

@@ -67,7 +67,7 @@ def test_child_does_not_inherit_lock_that_event_loop_holds(programs: Programs):
             with lock:
                 locked.set()
                 forking.wait()
-                time.sleep(0.05)
+                time.sleep(1.5)  # The imports of a first connection can take this long.
 
         current().start(hold)
         locked.wait()
