@@ -14,13 +14,14 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Final, TypeVar
 
 from msgspec import json
 
-from fogactors.errors import BusUnavailable, ConfigError, FogError, UsageError
+from fogactors.errors import BusUnavailable, ConfigError, FogError, StoreError, UsageError
 from fogactors.roles.background import OUTBOX_JOB
 from fogactors.service.background import CLEANUP_S, BackgroundJob
 from fogactors.service.client.direct import DirectClient
@@ -33,6 +34,7 @@ from fogactors.util.entropy import random_hex
 from fogactors.util.forks import current_process
 from fogactors.util.tracing import correlated
 from fogactors.wire.calls import brief, error_info
+from fogactors.wire.ids import is_generated
 
 T = TypeVar("T")
 
@@ -177,7 +179,7 @@ class OutboxPublisher:
         if not rows:
             return False
 
-        publishes = (self._connection.run(partial(_publish, row.body)) for row in rows)
+        publishes = (self._connection.run(partial(_publish, row)) for row in rows)
         errors = await asyncio.gather(*publishes, return_exceptions=True)
         failed = {row: error for row, error in zip(rows, errors, strict=True) if error is not None}
         finished = await self._connection.run(_store_time)
@@ -222,8 +224,20 @@ async def _store_time(client: DirectClient) -> float:
     return client.store.clock.now().timestamp()
 
 
-async def _publish(body: bytes, client: DirectClient) -> None:
-    work: SavedWork = _decoder.decode(body)
+async def _has_expired(work: SavedWork, client: DirectClient) -> bool:
+    """Return whether work has already finished, and no longer has the result that would prevent a second run."""
+    work_id = work.task.id if isinstance(work, SavedTask) else work.outline.id
+    if not is_generated(work_id):  # The finished task may be an earlier one with the same custom ID.
+        return False
+    with suppress(StoreError):  # Plain tasks can be published during a store outage.
+        return bool(await client.store.expired([work_id]))
+    return False
+
+
+async def _publish(row: LeasedRow, client: DirectClient) -> None:
+    work: SavedWork = _decoder.decode(row.body)
+    if row.attempts > 1 and await _has_expired(work, client):
+        return
     match work:
         case SavedTask():
             await client.publish_task(work.task)

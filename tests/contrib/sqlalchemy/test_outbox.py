@@ -358,3 +358,19 @@ async def test_handle_waits_while_the_commit_is_connecting_the_service(app: App)
             service.blocking.disconnect()
 
     assert await anyio.to_thread.run_sync(submit) == "a"
+
+
+@KINDS
+async def test_row_that_outlives_its_result_does_not_run_again(app: App, wrap):
+    handle = await app.commit(wrap(app.echo.call("a")))
+    [row] = await app.rows()
+    async with app.service.testing() as fog:
+        await handle.result(TIMEOUT_S)
+        await eventually(app.is_empty)
+        fog.store.expire_now("results")
+        fog.store.delete("fog:flow:*")
+        await app.execute(app.table.insert().values(row._asdict() | {"attempts": 1}))  # Its deletion has failed.
+        await eventually(app.is_empty)
+        await (await app.echo.submit("b")).result(TIMEOUT_S)
+        await fog.wait_idle()
+    assert app.runs == ["a", "b"]
