@@ -1,7 +1,6 @@
 -- Returns the time at which a delayed task is due, in milliseconds, or nil if it is unknown.
 
---- @import fogactors.store.statuses: DELAYED
+--- @include statuses/_due
 --- @args task_id
 
-local due = redis.pcall('ZSCORE', DELAYED, task_id)
-return type(due) == 'string' and tonumber(due)
+return due_time(task_id)
