@@ -158,7 +158,7 @@ class Run:
             timings = Timings(flow_submit_s=0)
             payloads = Payloads(self.store)
             replacer = Replacer(
-                SubmitterComponents(None, self.store, payloads, lambda: AT, 600, None, timings, route, prepare)
+                SubmitterComponents(None, self.store, payloads, lambda: AT, 600, None, timings, None, route, prepare)
             )
             if self.rng.random() < 0.3:
                 await self.stage_and_crash(step)
