@@ -16,7 +16,7 @@ from fogactors import Flow, FlowHandle, Handle, Service
 from fogactors.errors import ConfigError, UsageError
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.outbox.publisher import OutboxPublisher
-from fogactors.service.outbox.table import TABLE_NAME, Lease, LeasedRow, Queries
+from fogactors.service.outbox.table import TABLE_NAME, LeasedRow, Queries, RowLease
 from fogactors.service.outbox.writer import OutboxWriter, Row
 from fogactors.tasks.task import TaskCall
 from fogactors.tasks.unawaited import must_await
@@ -240,7 +240,7 @@ class _Queries:
         self._table = table
         self._is_own = table.c.service == service
 
-    def lease(self, lease: Lease) -> list[LeasedRow]:
+    def lease(self, lease: RowLease) -> list[LeasedRow]:
         columns = self._table.c
         is_available = self._is_own & ~columns.due.between(lease.now, lease.horizon)
         first = sa.select(columns.id).where(is_available).order_by(columns.due, columns.created).limit(lease.limit)

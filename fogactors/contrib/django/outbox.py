@@ -16,7 +16,7 @@ from fogactors import Flow, Service
 from fogactors.errors import ConfigError, UsageError
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.outbox.publisher import OutboxPublisher
-from fogactors.service.outbox.table import Lease, LeasedRow, Queries
+from fogactors.service.outbox.table import LeasedRow, Queries, RowLease
 from fogactors.service.outbox.writer import OutboxWriter, Row
 from fogactors.tasks.task import TaskCall
 
@@ -122,7 +122,7 @@ class _Queries:
         self._using = using
         self._rows = _all_rows(using).filter(service=service)
 
-    def lease(self, lease: Lease) -> list[LeasedRow]:
+    def lease(self, lease: RowLease) -> list[LeasedRow]:
         available = self._rows.exclude(due__range=(lease.now, lease.horizon))
         first = available.select_for_update(skip_locked=True).order_by("due", "created")
         row_ids = list(first.values_list("id", flat=True)[: lease.limit])

@@ -37,7 +37,7 @@ class Client:
 
     def rejection(self, action: str) -> UsageError:
         """Return the error for an unsupported action, such as `wait for a task`. It must suggest an alternative."""
-        raise NotImplementedError(action)
+        return UsageError(f"cannot {action} in this context; move this operation to an ordinary task")
 
     # -- submitting tasks
 

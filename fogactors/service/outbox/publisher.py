@@ -25,7 +25,7 @@ from fogactors.errors import BusUnavailable, ConfigError, FogError, StoreError, 
 from fogactors.roles.background import OUTBOX_JOB
 from fogactors.service.background import CLEANUP_S, BackgroundJob
 from fogactors.service.client.direct import DirectClient
-from fogactors.service.outbox.table import Lease, LeasedRow, Queries, RunQueries, SavedFlow, SavedTask, SavedWork
+from fogactors.service.outbox.table import LeasedRow, Queries, RowLease, RunQueries, SavedFlow, SavedTask, SavedWork
 from fogactors.service.service import Service
 from fogactors.tasks.placement import check_label
 from fogactors.util.bridge import in_event_loop
@@ -174,7 +174,7 @@ class OutboxPublisher:
         timings = self._connection.timings
         now = await self._connection.run(_store_time, creates_work=True)
         until = now + timings.outbox_lease_s
-        lease = Lease(random_hex(16), now, until, horizon=until + 2 * QUERY_S, limit=BATCH)
+        lease = RowLease(random_hex(16), now, until, horizon=until + 2 * QUERY_S, limit=BATCH)
         rows = await self._query(lambda table: table.lease(lease))
         if not rows:
             return False

@@ -31,7 +31,7 @@ class SavedFlow(Struct, frozen=True, tag="flow"):
 SavedWork = SavedTask | SavedFlow
 
 
-class Lease(NamedTuple):
+class RowLease(NamedTuple):
     """A request for the exclusive right to publish up to `limit` rows until the time `until`.
 
     A row is available unless its `due` is between `now` and `horizon`. No publisher postpones a row beyond the horizon,
@@ -56,7 +56,7 @@ class LeasedRow(NamedTuple):
 class Queries(Protocol):
     """The blocking queries on the rows of one service."""
 
-    def lease(self, lease: Lease) -> list[LeasedRow]:
+    def lease(self, lease: RowLease) -> list[LeasedRow]:
         """Lease the available rows that are due first, skip any locked rows, and count an attempt for each."""
         ...
 
