@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
 
 from fogactors.service.blocking.loop import check_thread
 from fogactors.tasks.client import handle as tasks
@@ -145,13 +145,20 @@ class BlockingHandle(str, Generic[R]):
 class BlockingFlowHandle(BlockingHandle[R]):
     """A synchronous handle for a submitted flow. Its methods behave like those of `fogactors.FlowHandle`."""
 
+    _flow: FlowHandle[R]
+
+    def __new__(cls, run: RunOnClient, handle: FlowHandle[R]) -> Self:
+        self = super().__new__(cls, run, handle)
+        self._flow = handle
+        return self
+
     def steps(self) -> list[StepStatus]:
         """Return the state of each step in the flow."""
 
-        async def read(handle: tasks.Handle[R]) -> list[StepStatus]:
-            return [step async for step in cast("FlowHandle[R]", handle).steps()]
+        async def read(_client: object) -> list[StepStatus]:
+            return [step async for step in self._flow.steps()]
 
-        return self._ask(read)
+        return self._run(read)
 
     def resume(self) -> bool:
         """Resume a failed flow from the steps that failed. See `FlowHandle.resume` for details.
@@ -164,4 +171,4 @@ class BlockingFlowHandle(BlockingHandle[R]):
             StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
             StoreUnavailable: The store is unreachable.
         """
-        return self._ask(lambda handle: cast("FlowHandle[R]", handle).resume())
+        return self._run(lambda _: self._flow.resume())

@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from fogactors.errors import FogError, UsageError
+from fogactors.features.flows.handle import FlowHandle
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.blocking.loop import check_thread
@@ -19,7 +20,6 @@ from fogactors.util.bridge import LoopCall
 from fogactors.util.durations import Duration
 from fogactors.util.hints import import_advice
 from fogactors.wire.calls import from_json
-from fogactors.wire.ids import FLOW
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator, Iterable
@@ -101,7 +101,7 @@ class BlockingService(Facade["Service"]):
         return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
 
     def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
-        if handle.endswith(FLOW):
+        if isinstance(handle, FlowHandle):
             return BlockingFlowHandle(self._run_on_client, handle)
         wrapped = BlockingHandle(self._run_on_client, handle)
         self._order.append(wrapped.prefetcher)
