@@ -33,7 +33,7 @@ class SiteSender(Sender):
         return decode(body, ActorReply)
 
     def _next_batch(self) -> list[Any]:
-        """Send a message separately if it has files, because a file that cannot be forwarded fails its whole batch."""
+        """Return the next batch. A message with files is sent alone, because an unsendable file fails its batch."""
         calls = super()._next_batch()
         without_files = list(takewhile(lambda call: not has_references(call.item[1].encode()), calls))
         return without_files or calls[:1]

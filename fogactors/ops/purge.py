@@ -150,7 +150,7 @@ class Purge:
                 await consumer.close()  # This requeues the messages that were kept.
 
     async def _check_memory(self) -> None:
-        """Keep the results of a large purge from filling the store, because an operator may not evict results."""
+        """Stop the purge before its results fill the store, because the `operator` role cannot evict results."""
         memory = await self._store.budget.usage()
         if memory.has_backpressure or memory.pressure > MAX_PRESSURE:
             raise StoreFull("the store is low on memory; run the command again when older results have been evicted")

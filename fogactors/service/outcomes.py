@@ -127,9 +127,8 @@ async def read_outcome(service: ServiceInternals, task_id: str, holder: str) -> 
     """
 
     async def peek(client: DirectClient) -> TaskResult | None:
-        await client.hold_result(
-            holder, task_id, HOLD_S
-        )  # Hold before reading, so that a later result wakes the actor.
+        # Hold before reading, so that a later result wakes the actor.
+        await client.hold_result(holder, task_id, HOLD_S)
         return await client.submitter.results.peek(task_id)
 
     with anyio.move_on_after(READ_S):

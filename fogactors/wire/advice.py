@@ -29,7 +29,7 @@ def parameter_advice(name: str, hint: Any, default: object, *, is_task: bool) ->
 
 
 def orm_advice(kind: type[Any]) -> str | None:
-    """Return what to send instead of an object of SQLAlchemy or Django, or `None` for any other class."""
+    """Return what to send instead of a SQLAlchemy or Django ORM object, or `None` for any other class."""
     if hasattr(kind, "__mapper__") or _class_names(kind) & _ORM_CLASSES:
         return "send the primary key instead of an ORM object, as in `order_id: int`, and load the row where it is used"
     return None

@@ -112,8 +112,8 @@ class OutboxPublisher:
 
     # -- background jobs
     #
-    # `fogactors status` reports the outbox if either job keeps failing. They are separate jobs, so that the restart
-    # delays that one bad row causes do not apply to the other rows.
+    # `fogactors status` reports the outbox if either job keeps failing. They are separate jobs, so that a stalled
+    # row, which causes the monitor to restart, does not delay the sweeps of the other rows.
 
     async def _sweep(self) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Validate a task or a flow and turn it into a row of an outbox, without connecting to the broker or the store."""
+"""Validate a task or a flow, and convert it to an outbox row. Only the upload of payloads requires a connection."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class Cancellation:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TaskStatus:
-    """The status of a task. It is a dataclass, so a FastAPI endpoint can return it.
+    """The status of a task. This class is a dataclass, so a FastAPI endpoint can return it.
 
     Attributes:
         task_id: The ID of the task.

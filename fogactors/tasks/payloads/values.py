@@ -158,7 +158,7 @@ def shrink_and_pin(raw: Raw) -> Raw:
 
 
 def pinned(raw: Raw | bytes) -> Raw:
-    """Return a copy of JSON that keeps its payloads in the cache for as long as the copy is referenced."""
+    """Return a copy of a JSON value that keeps its payloads in the cache for as long as the copy is referenced."""
     copy = _Pinned(raw)
     copy.pins = [Pin(local_cache(), reference.id) for reference in all_references(copy)]
     return Raw(copy)
