@@ -215,7 +215,8 @@ class ServiceConnection:
             await self._connect_in_worker()
         if state.client is None:
             raise UsageError(
-                f"{self._title} is not connected; use it in an `async with` block, or use its `blocking` API"
+                f"{self._title} is not connected; use it in an `async with` block, or call its `blocking` API in a "
+                "thread, for example with `asyncio.to_thread` or Django's `sync_to_async`"
             )
 
         if creates_work:

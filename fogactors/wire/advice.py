@@ -10,7 +10,12 @@ from typing import Any, Final, get_args
 
 _CONTEXT: Final = "fogactors.tasks.context.AttemptContext"
 _DEPENDS: Final = "fastapi.params.Depends"
-_ORM_CLASSES: Final = {"django.db.models.base.Model", "django.db.models.query.QuerySet", "sqlalchemy.orm.base.Mapped"}
+_ORM_CLASSES: Final = {
+    "django.db.models.base.Model",
+    "django.db.models.query.QuerySet",
+    "django.utils.functional.SimpleLazyObject",  # This is the class of `request.user`.
+    "sqlalchemy.orm.base.Mapped",
+}
 
 
 def parameter_advice(name: str, hint: Any, default: object, *, is_task: bool) -> str | None:

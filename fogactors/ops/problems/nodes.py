@@ -195,7 +195,7 @@ def check_jobs(snapshot: SystemStatus) -> Iterator[Problem]:
                 "database_outbox_stalled",
                 f"the database outbox of service {service} is not draining on {beat.node}",
                 "The worker cannot read the table, or cannot publish some of its rows. The rows are kept and retried.",
-                f"read the error column of the table fogactors_outbox, or search the log on {beat.node} for outbox",
+                f"search the log on {beat.node} for outbox; if the table fogactors_outbox is missing, run migrations",
             )
         for job in beat.failing_jobs:
             if job not in outbox_jobs:

@@ -13,6 +13,7 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase
+from django.utils.functional import SimpleLazyObject
 
 from fogactors import Event, Execution, Service, chain, gather
 from fogactors.contrib.django import Outbox
@@ -268,7 +269,7 @@ class Transactions(WithService):
                 outbox.submit(count)
 
     def test_model_argument_suggests_its_primary_key(self):
-        for value in (ContentType(), ContentType.objects.all()):
+        for value in (ContentType(), ContentType.objects.all(), SimpleLazyObject(ContentType)):
             with self.assertRaisesMessage(TaskArgumentError, "primary key"):
                 count.call(value)
 

@@ -63,13 +63,16 @@ def use_model() -> str:
 from mysite.jobs import jobs
 import django
 django.setup()
+from asgiref.sync import async_to_sync, sync_to_async
 import script
 from shop import exports, tasks, views
 for _ in range(10):
     jobs.blocking.submit(tasks.break_connection).result(30)
 print(jobs.blocking.submit(tasks.use_model).result(30))
 print(jobs.blocking.call(views.in_views))
-print(jobs.blocking.submit(exports.export).result(30))
+async def async_view():
+    return await sync_to_async(jobs.blocking.submit)(exports.export)
+print(async_to_sync(async_view)().result(30))
 print(jobs.blocking.submit(script.outside).outcome(30).error.type)
 """,
 }
