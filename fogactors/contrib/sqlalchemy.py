@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar, overload
+from weakref import WeakSet
 
 import anyio.to_thread
 import sqlalchemy as sa
 from sqlalchemy import event
+from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
@@ -20,6 +22,7 @@ from fogactors.service.outbox.table import TABLE_NAME, LeasedRow, Queries, RowLe
 from fogactors.service.outbox.writer import OutboxWriter, Row
 from fogactors.tasks.task import TaskCall
 from fogactors.tasks.unawaited import must_await
+from fogactors.util.forks import at_fork
 
 __all__ = ["AsyncOutbox", "Outbox"]
 
@@ -30,6 +33,20 @@ _AsyncTransaction = AsyncSession | async_scoped_session[AsyncSession] | AsyncCon
 
 _HAS_ROWS: Final = "fogactors.outbox"
 """The key in `Session.info` for the publishers to wake after the next commit."""
+_background_engines: Final[WeakSet[sa.Engine]] = WeakSet()
+"""The engines that publishers use in background threads."""
+
+
+def _forget_connections() -> None:
+    """Keep a forked process from using its parent's connections.
+
+    Disposing of an engine before the fork is not enough, because a publisher may open another connection afterward.
+    """
+    for engine in _background_engines:
+        engine.dispose(close=False)
+
+
+at_fork(after_in_child=_forget_connections)
 
 
 class Outbox:
@@ -63,6 +80,7 @@ class Outbox:
         self._writer = OutboxWriter(service)
         publisher = OutboxPublisher(service, self._run_queries, on)
         self._insert = partial(_insert, engine, self.table, publisher)
+        _background_engines.add(engine)
 
     @overload
     def submit(self, session: _Transaction, work: Flow[R], /) -> BlockingFlowHandle[R]: ...
@@ -206,11 +224,10 @@ def _insert(
 ) -> None:
     """Insert a row in the caller's transaction, and wake the publisher when that transaction commits."""
     statement = table.insert()
-    bind = session.get_bind(clause=statement) if isinstance(session, Session) else session
-    if bind.engine.pool is not engine.pool:
+    if _pool_for(statement, session) is not engine.pool:
         raise UsageError(
-            "the session uses a different engine from the outbox, so its rows might never be published; "
-            "create the outbox with the session's engine"
+            f"the session does not use the outbox's engine for the table {TABLE_NAME}; create the outbox with the "
+            "session's engine or, if the session has several, add `outbox.table: engine` to its `binds`"
         )
     # The session may use the schema of a tenant, which no publisher reads.
     schemas = engine.get_execution_options().get("schema_translate_map")
@@ -222,6 +239,16 @@ def _insert(
             session.info[_HAS_ROWS] = set()
             event.listen(session, "after_commit", _wake_publishers)
         session.info[_HAS_ROWS].add(publisher)
+
+
+def _pool_for(statement: sa.Insert, session: Session | sa.Connection) -> sa.Pool | None:
+    """Return the pool of the engine that would execute a statement, or `None` if the session has no engine for it."""
+    if isinstance(session, sa.Connection):
+        return session.engine.pool
+    try:
+        return session.get_bind(clause=statement).engine.pool
+    except UnboundExecutionError:
+        return None
 
 
 def _wake_publishers(session: Session) -> None:

@@ -1,5 +1,6 @@
 """Test the outbox on SQLite, with the test kit. The asynchronous engine covers what both kinds of engine share."""
 
+import sys
 import time
 from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, contextmanager
@@ -329,6 +330,32 @@ async def test_session_of_another_engine_is_rejected(app: App, tmp_path: Path):
     app.sessions = App(tmp_path / "other.db", sa.MetaData(), "other").sessions
     with raises(UsageError, "engine"):
         await app.commit(app.echo.call("a"))
+
+
+async def test_session_with_binds_must_bind_the_table(app: App):
+    app.sessions = async_sessionmaker()
+    with raises(UsageError, "outbox.table", "binds"):
+        await app.commit(app.echo.call("a"))
+    app.sessions = async_sessionmaker(binds={app.table: app.engine})
+    await app.commit(app.echo.call("a"))
+    assert len(await app.rows()) == 1
+
+
+@pytest.mark.system
+async def test_forked_process_does_not_inherit_pooled_connections(tmp_path: Path):
+    program = """
+import os, sqlalchemy as sa
+from fogactors import Service
+from fogactors.contrib.sqlalchemy import Outbox
+engine = sa.create_engine("sqlite:///shop.db")
+outbox = Outbox(Service("shop"), engine, sa.MetaData())
+engine.connect().close()
+if os.fork():
+    os.wait()
+print(engine.pool.checkedin())
+"""
+    done = await anyio.run_process([sys.executable, "-c", program], cwd=tmp_path)
+    assert done.stdout.split() == [b"0", b"1"]
 
 
 async def test_row_is_not_saved_in_the_schema_of_a_tenant(app: App):
