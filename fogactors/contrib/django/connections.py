@@ -24,6 +24,9 @@ from fogactors import Execution, Middleware
 CLOSE_S: Final = 1.0
 """The timeout for closing an `async` attempt's connections, in seconds. They then close in the background."""
 
+configured_names: Final[dict[str, object]] = {}
+"""The name of each database by alias, before Django's test runner replaced it."""
+
 _log: Final = logging.getLogger("fogactors.django")
 _closing: Final[set[asyncio.Task[None]]] = set()  # The event loop keeps only weak references to its tasks.
 
@@ -41,8 +44,12 @@ class ConnectionCleanup(Middleware):
 
         def close_old_connections() -> None:
             for database in _databases():
-                if database not in in_transaction:
-                    database.queries_log.clear()
+                if database in in_transaction:
+                    continue
+                database.queries_log.clear()
+                if _is_test_database(database):  # A persistent connection would keep the runner from dropping it.
+                    _try_close(database.close)
+                else:
                     _try_close(database.close_if_unusable_or_obsolete)
 
         close_old_connections()
@@ -76,6 +83,11 @@ class ConnectionCleanup(Middleware):
 def _databases() -> list[Any]:
     """Return the database connections of the current thread."""
     return connections.all(initialized_only=True) if settings.configured else []
+
+
+def _is_test_database(database: Any) -> bool:
+    name = database.settings_dict["NAME"]
+    return name != configured_names.get(database.alias, name)
 
 
 def _close_all() -> None:

@@ -64,7 +64,8 @@ class Outbox:
             The handle. You can save its ID in the same transaction, but must commit before you wait for its result.
 
         Raises:
-            ConfigError: `fogactors.contrib.django` is not in `INSTALLED_APPS`.
+            ConfigError: `fogactors.contrib.django` is not in `INSTALLED_APPS`. The commit also raises this error if the
+                database is an in-memory SQLite database.
             FogError: The work is invalid, or its payloads cannot be uploaded. See `Service.submit`.
         """
         return self._writer.write_blocking(work, self._insert)
@@ -74,7 +75,15 @@ class Outbox:
         self._database_name = database.settings_dict["NAME"]
         _all_rows(self._using).create(**row)
         if database.in_atomic_block or database.get_autocommit():  # A manual transaction has no commit hooks.
-            transaction.on_commit(self._publisher.wake, using=self._using)
+            transaction.on_commit(self._publish, using=self._using)
+
+    def _publish(self) -> None:
+        if _is_in_memory(self._using):
+            raise ConfigError(
+                f"an outbox publishes on a separate connection, which would lock the tables of the in-memory database "
+                f'{self._using}; set the database\'s "TEST": {{"NAME": ...}} to a file path'
+            )
+        self._publisher.wake()
 
     async def _run_queries(self, function: Callable[[Queries], T]) -> T:
         def run() -> T:
@@ -104,6 +113,11 @@ def _all_rows(using: str) -> Any:
     return apps.get_model("fogactors", "OutboxRow").objects.using(using)
 
 
+def _is_in_memory(using: str) -> bool:
+    database = connections[using]
+    return database.vendor == "sqlite" and database.is_in_memory_db()
+
+
 @contextmanager
 def _transaction(using: str) -> Generator[None]:
     """Open a transaction, except on SQLite, which fails instead of waiting if a transaction reads before it writes."""
@@ -121,6 +135,8 @@ class _Queries:
     def __init__(self, using: str, service: str) -> None:
         self._using = using
         self._rows = _all_rows(using).filter(service=service)
+        if _is_in_memory(using):  # Even a read would make the concurrent writes of a test fail instead of wait.
+            self._rows = self._rows.none()
 
     def lease(self, lease: RowLease) -> list[LeasedRow]:
         available = self._rows.exclude(due__range=(lease.now, lease.horizon))

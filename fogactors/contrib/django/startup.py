@@ -18,7 +18,7 @@ from django.db.backends.signals import connection_created
 from django.utils.module_loading import autodiscover_modules
 
 from fogactors import add_middleware, preload
-from fogactors.contrib.django.connections import ConnectionCleanup
+from fogactors.contrib.django.connections import ConnectionCleanup, configured_names
 
 _DATABASE_NAMES: Final = "_FOGACTORS_DJANGO_DATABASES"
 _CLEANUP: Final = ConnectionCleanup()
@@ -57,16 +57,17 @@ def share_test_databases() -> None:
     The runner replaces the database names in memory, so a child that reads the settings would find the real databases.
     """
     os.environ.pop(_DATABASE_NAMES, None)
-    original = {alias: database.get("NAME") for alias, database in settings.DATABASES.items()}
+    for alias, database in settings.DATABASES.items():
+        configured_names[alias] = database.get("NAME", "")
 
     def export(**_: object) -> None:
         changed: dict[str, str] = {}
-        for alias, name in original.items():
+        for alias, name in configured_names.items():
             source = settings.DATABASES[alias].get("TEST", {}).get("MIRROR") or alias
             if not name:
                 continue
             current = settings.DATABASES[source]["NAME"]
-            if current != original[source]:
+            if current != configured_names[source]:
                 changed[alias] = str(current)
         if changed:
             os.environ[_DATABASE_NAMES] = json.dumps(changed)

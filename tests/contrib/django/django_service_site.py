@@ -5,6 +5,7 @@
 import threading
 import time
 from contextlib import suppress
+from unittest.mock import patch
 
 from asgiref.sync import sync_to_async
 from django.contrib.contenttypes.models import ContentType
@@ -17,7 +18,7 @@ from django.utils.functional import SimpleLazyObject
 
 from fogactors import Event, Execution, Service, chain, gather
 from fogactors.contrib.django import Outbox
-from fogactors.contrib.django.connections import ConnectionCleanup
+from fogactors.contrib.django.connections import ConnectionCleanup, configured_names
 from fogactors.contrib.django.models import OutboxRow
 from fogactors.errors import FlowDefinitionError, TaskArgumentError, TaskDefinitionError
 
@@ -172,6 +173,10 @@ class Connections(WithService):
         assert jobs.blocking.submit(fail_after_query).outcome(TIMEOUT_S).state == "failed"
         eventually(lambda: not is_connected(handled[0]))
 
+    def test_persistent_connection_to_a_test_database_is_closed(self):
+        pid = run(in_thread, "persistent")
+        eventually(lambda: not is_connected(pid))
+
     def test_persistent_connection_is_reused(self):
         assert run(in_process, "persistent") == run(in_process, "persistent")
 
@@ -180,6 +185,7 @@ class Connections(WithService):
         assert jobs.blocking.submit(in_process, "persistent").outcome(TIMEOUT_S).state == "failed"
         assert is_connected(run(in_process, "persistent"))
 
+    @patch.dict(configured_names, clear=True)  # Treat the test database as a real one.
     def test_health_check_replaces_broken_connection_before_use(self):
         for task in (in_thread, in_process):
             with self.subTest(task):

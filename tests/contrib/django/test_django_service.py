@@ -96,3 +96,28 @@ async def test_worker_sets_up_django_and_finds_tasks(django_python: Path, target
         await up.line("worker-mysite is up", timeout=90)
         assert (await project.run("client.py")).split() == ["ContentType", "called", "exported", "UnknownTask"]
         assert "only_on_web_servers" in up.err
+
+
+async def test_outbox_rejects_a_commit_to_an_in_memory_test_database(django_python: Path, tmp_path: Path):
+    settings = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["fogactors.contrib.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+"""
+    checks = """
+from django.test import TransactionTestCase
+from fogactors import Service
+from fogactors.contrib.django import Outbox
+from fogactors.errors import ConfigError
+jobs = Service("checks")
+outbox = Outbox(jobs)
+@jobs.task
+def notify() -> None: ...
+class InMemory(TransactionTestCase):
+    def test_commit(self):
+        with self.assertRaisesMessage(ConfigError, "file path"):
+            outbox.submit(notify.call())
+"""
+    with Project(django_python, tmp_path, DJANGO_SETTINGS_MODULE="settings") as project:
+        project.write({"settings.py": settings, "checks.py": checks})
+        await project.run("-m", "django", "test", "checks")
