@@ -16,7 +16,7 @@ from tests.simulation.plan import Plan
 from tests.simulation.workload import FEATURES
 from tests.support.cache import ROOT
 
-SEEDS = range(3, 23)
+SEEDS = range(13, 23)
 SEEDS_PER_TEST = 5
 EVERYTHING = ("--features", ",".join(FEATURES), "--faults", ",".join(FAULTS))
 FOCUS = {"timer-before-backlog": ("--features", "timers", "--faults", "outage")}

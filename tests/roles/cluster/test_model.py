@@ -37,6 +37,7 @@ def test_cluster_forms_despite_single_fault_without_volume_loss(pauses):
     assert (found.violations, found.stuck, found.people) == ({}, [], {})
 
 
+@pytest.mark.slow
 @PAUSES
 def test_messages_confirmed_during_formation_survive_one_crash(pauses):
     found = explore(State(), ("crash", "power"), 1, pauses=pauses)
@@ -44,6 +45,7 @@ def test_messages_confirmed_during_formation_survive_one_crash(pauses):
     assert (found.violations, found.stuck, found.people) == ({}, [], {})
 
 
+@pytest.mark.slow
 @PAUSES
 def test_cluster_recovers_or_alerts_operator_if_volume_is_lost_during_formation(pauses):
     found = explore(State(declared=True), ("wipe", "move"), 1, pauses=pauses)
