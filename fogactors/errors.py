@@ -238,6 +238,10 @@ class StoreUnreachable(StoreUnavailable):
     """The store cannot be reached or did not reply in time."""
 
 
+class StoreOverloaded(StoreUnreachable):
+    """A request was not sent, because it waited too long for the replies to earlier requests."""
+
+
 class StoreFull(StoreUnavailable):
     """The store has no memory left for this kind of data. The request had no effect, and can be retried later."""
 

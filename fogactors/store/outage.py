@@ -16,11 +16,11 @@ from typing import ClassVar, Final
 
 from msgspec import Struct
 
-from fogactors.errors import StoreError, StoreUnreachable
+from fogactors.errors import StoreError, StoreOverloaded, StoreUnreachable
 from fogactors.util.clock import monotonic
 
 SILENCE_S: Final = 0.9
-"""The minimum number of seconds that a cancelled request must have waited to count as a timeout.
+"""The number of seconds without any reply after which a cancelled request counts as a timeout.
 
 Callers' timeouts expire before the transport's timeout does.
 """
@@ -105,6 +105,7 @@ class OutageMonitor:
         self.error: StoreError | None = None
         """The error that started the current outage, if any."""
         self._changed_at = -math.inf
+        self._replied_at = -math.inf
         self._reports_error = False
         """Whether the next error reply is the first since the state changed."""
 
@@ -122,16 +123,19 @@ class OutageMonitor:
         started = monotonic()
         try:
             yield
+        except StoreOverloaded:  # The request was not sent, so it reveals nothing about the store.
+            raise
         except StoreError as error:
             if can_end or isinstance(error, StoreUnreachable):
                 self._record(started, error)
             raise
         except asyncio.CancelledError:
-            waited_s = monotonic() - started
-            if waited_s >= SILENCE_S:
-                self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {waited_s:.1f} s"))
+            silent_s = monotonic() - max(started, self._replied_at)
+            if silent_s >= SILENCE_S:
+                self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {silent_s:.1f} s"))
             raise
         if can_end:
+            self._replied_at = monotonic()
             self._record(started, None)
 
     def _record(self, started: float, error: StoreError | None) -> None:

@@ -44,6 +44,7 @@ from fogactors.store.internals import NO_CLIENT_INFO
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.pool import RETRY_AFTER, NamedPool, PooledClient, blocking_login, keepalive_options
+from fogactors.store.queue import RequestQueue
 from fogactors.store.replication import Replication
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sentinel import Discovery
@@ -58,13 +59,7 @@ T = TypeVar("T")
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
-"""The total request timeout in seconds, including waiting for a connection, logging in and retrying once."""
-QUEUE_TIMEOUT_S: Final = 2.0
-"""The maximum time that a request may wait for a free connection, in seconds.
-
-If a request is sent just before its timeout, it is interrupted, which closes its connection. Without this limit, that
-would happen to every request under overload, and the client would do nothing but reconnect.
-"""
+"""The total request timeout in seconds, including logging in and retrying once. See also `RequestQueue`."""
 
 RETRIES: Final = 1
 """The number of times redis-py retries a request. A retry is needed when the server has closed a pooled connection."""
@@ -113,7 +108,7 @@ class RedisTransport(Transport):
         # With Redis Sentinel, the first request replaces this client before it has connected.
         self._address = self._url.addresses[0]
         self._client = self._client_at(self._address)
-        self._slots = anyio.Semaphore(CONNECTIONS, fast_acquire=True)
+        self._queue = RequestQueue(CONNECTIONS)
         self._subscriptions: set[_Notifications] = set()
 
     @property
@@ -286,19 +281,20 @@ class RedisTransport(Transport):
         timeout = nullcontext() if is_bounded else _request_timeout(operation, timeout_s)
 
         with self._monitor.watch(operation, can_end=can_end), timeout, _translate_errors(operation):
-            async with self._slots:
+            await self._queue.acquire(operation)
+            try:
                 sent_at = loop_time()
-                if sent_at - queued_at > QUEUE_TIMEOUT_S:
-                    text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
-                    raise StoreUnreachable(f"{operation}: {text}")
                 if self._discovery is None:
                     reply = await send()
                 else:
                     await self._follow_primary(self._discovery)
                     with self._discovery.watch():
                         reply = await send()
+            finally:
+                self._queue.release()
 
         if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
+            self._queue.record_reply()
             self.round_trip.record(sent_at, loop_time())
         return reply
 

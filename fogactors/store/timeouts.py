@@ -1,11 +1,11 @@
-"""Store request timeouts that distinguish a slow link from a dead one.
+"""Store request timeouts that distinguish a slow store or link from a dead one.
 
 A request usually has several timeouts: the transport's and those of its callers. Each is registered in a context
-variable, so that the transport can extend all of them while a large request or reply is in transit.
+variable, so that the transport can extend all of them while the request makes progress.
 
-Each part of a large reply restarts the timeouts. Upload progress cannot be observed, because Redis replies only
-after the last byte, and proxies accept data long before they deliver it. An upload is therefore given extra time in
-proportion to its size.
+The timeouts restart when a reply arrives for an earlier request that this one is queued after, and for each part of a
+large reply. Upload progress cannot be observed, because Redis replies only after the last byte, and proxies accept data
+long before they deliver it. An upload is therefore given extra time in proportion to its size.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ SEGMENT_BYTES: Final = 536
 """TCP's default segment size. A working connection carries at least one segment per round trip."""
 MIN_BYTES_PER_S: Final = 3750
 """The lowest supported bandwidth, 30 kbit/s."""
+RESTART_INTERVAL_S: Final = 0.1
+"""The minimum time between restarts of all the pending requests' timeouts, of which there can be thousands."""
 
 _innermost: Final[ContextVar[RequestTimeout | None]] = ContextVar("fogactors store timeout", default=None)
 

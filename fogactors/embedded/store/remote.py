@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
@@ -29,14 +30,12 @@ from fogactors.embedded.store.protocol import (
 from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store.clock import clock_of
 from fogactors.store.outage import OutageMonitor, monitor_of
-from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
+from fogactors.store.timeouts import RESTART_INTERVAL_S, SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
 
 REPLY_TIMEOUT_S: Final = 5.0
-RESTART_INTERVAL_S: Final = 0.1
-"""The minimum time between timeout restarts. Each restart updates every pending request, and there can be thousands."""
 _RECEIVE_BYTES: Final = 65_536
 
 
@@ -147,6 +146,8 @@ class _StoreClientProtocol(asyncio.Protocol):
         self._pending: dict[int, _Pending] = {}
         self._round_trip = round_trip
         self._restart_at = 0.0
+        self._restart_after = math.inf
+        """The lowest ID that has received a reply since the timeouts were last restarted."""
         self._uploads: dict[int, float] = {}
         """The upload time allowed for each large pending request, by ID. It also extends later requests' timeouts."""
 
@@ -184,14 +185,25 @@ class _StoreClientProtocol(asyncio.Protocol):
         # use shorter timeouts.
         return self._loop.call_later(delay_s + REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
 
-    def _restart_timeouts(self) -> None:
-        self._restart_at = self._loop.time() + RESTART_INTERVAL_S
+    def _record_progress(self, request_id: int) -> None:
+        """Restart the timeouts of the requests that were sent after the given one.
+
+        The timeouts of earlier requests keep running, because those may be waiting for a disk that has stalled.
+        """
+        self._restart_after = min(self._restart_after, request_id)
+        now = self._loop.time()
+        if now < self._restart_at:
+            return
+
         delay_s = sum(self._uploads.values())
-        for pending in self._pending.values():
-            pending.timer.cancel()
-            pending.timer = self._start_timer(delay_s)
-            if pending.timeout:
-                pending.timeout.restart()
+        for pending_id, pending in self._pending.items():
+            if pending_id > self._restart_after:
+                pending.timer.cancel()
+                pending.timer = self._start_timer(delay_s)
+                if pending.timeout:
+                    pending.timeout.restart()
+        self._restart_at = now + RESTART_INTERVAL_S
+        self._restart_after = math.inf
 
     def abort(self, reason: str, *, is_rejected: bool = False) -> None:
         self.failure = self.failure or StoreReply(0, error=reason, is_rejected=is_rejected)
@@ -216,11 +228,12 @@ class _StoreClientProtocol(asyncio.Protocol):
             message = decode_reply(body)
             if isinstance(message, StoreReply):
                 self._resolve(message.id, message)
+                self._record_progress(message.id)
             else:
                 for inbox in self.inboxes:
                     inbox.put(message.channel, message.payload)
-        if self._buffer and self._loop.time() >= self._restart_at:  # A partial reply delays all later replies.
-            self._restart_timeouts()
+        if self._buffer:  # A partial reply delays all other replies.
+            self._record_progress(0)
 
     def _resolve(self, request_id: int, reply: StoreReply) -> None:
         pending = self._pending.pop(request_id)

@@ -1,6 +1,8 @@
 """The store that `fogactors up` serves: its login, its limits and lost connections."""
 
+import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import partial
 
 import anyio
 import pytest
@@ -11,6 +13,7 @@ from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.protocol import HEADER, MAX_REQUEST_BYTES, StoreRequest, frame
 from fogactors.embedded.store.server import MAX_UNREAD_BYTES, serve
 from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable
+from fogactors.store.breaker import within
 from fogactors.store.connect import create_store
 
 pytestmark = pytest.mark.asyncio
@@ -105,3 +108,40 @@ async def test_client_reconnects_after_a_server_restart():
                 await anext(notifications)
             async with serving(port=port):
                 assert await store.result("me-1") is None
+
+
+class SlowDisk(Keyspace):
+    """A keyspace that replies to each durable request `delay_s` seconds after the previous one."""
+
+    def __init__(self, delay_s):
+        super().__init__()
+        self._delay_s = delay_s
+        self._idle_at = 0.0
+
+    def submit(self, commands, respond, *, durable):
+        if not durable:
+            return super().submit(commands, respond, durable=False)
+        loop = asyncio.get_running_loop()
+        self._idle_at = max(self._idle_at, loop.time()) + self._delay_s
+        return super().submit(commands, partial(loop.call_at, self._idle_at, respond), durable=False)
+
+
+@pytest.mark.system
+async def test_queued_requests_do_not_time_out_while_replies_arrive():
+    async with serving(SlowDisk(delay_s=0.05)) as (_, port), client(port) as store:
+        await store.open()
+        await asyncio.gather(*(within(3.0, store.transport.command("write", "SET", "k", "v")) for _ in range(100)))
+
+
+async def test_replies_to_later_requests_do_not_extend_a_timeout():
+    async def poll():
+        while True:
+            await store.read_clock()
+            await anyio.sleep(0.01)
+
+    async with serving(SlowDisk(delay_s=30)) as (_, port), client(port) as store, anyio.create_task_group() as tasks:
+        await store.open()
+        tasks.start_soon(poll)
+        with pytest.raises(StoreUnavailable):
+            await within(0.3, store.transport.command("write", "SET", "k", "v"))
+        tasks.cancel_scope.cancel()
