@@ -155,8 +155,14 @@ class DLQReaper(ConsumerActor):
         self._now = context.now
         # Only an outage opens the circuit breaker. If the store merely rejects an index request, results must still be
         # recorded.
-        self._breaker = CircuitBreaker(self._timings.store_timeout_s, self._timings.retry_s, opens_on=StoreUnavailable)
+        self._breaker = CircuitBreaker(
+            self._timings.store_timeout_s,
+            self._timings.retry_s,
+            opens_on=StoreUnavailable,
+            round_trip=self._store.round_trip,
+        )
         self._results: list[Delivery] = []
+        self._batch_size = RESULTS_PREFETCH
         self._moved: set[int] = set()  # The hashes of the results that were moved in the current rotation.
         self._rotation_started = 0.0
         self._paused_until = 0.0
@@ -360,13 +366,13 @@ class DLQReaper(ConsumerActor):
 
     def _take_result(self, delivery: Delivery) -> None:
         self._results.append(delivery)
-        # Send a request only for the first buffered result, because the handler records all of them.
+        # Send a request only for the first buffered result, because the handler continues until none remain.
         if len(self._results) == 1:
             self.put(RecordResults())
 
     async def _record_results(self) -> None:
-        """Record all pending results concurrently, and schedule another pass if any remain."""
-        batch = list(self._results)
+        """Record a batch of pending results concurrently, and schedule another pass if any remain."""
+        batch = self._results[: self._batch_size]
         remaining: list[Delivery] = []
         deferred: list[Delivery] = []
 
@@ -382,7 +388,8 @@ class DLQReaper(ConsumerActor):
         async with anyio.create_task_group() as tasks:
             for delivery in batch:
                 tasks.start_soon(record, delivery)
-        self._results[: len(batch)] = remaining
+        self._results = self._results[len(batch) :] + remaining
+        self._resize_batch(has_failed=bool(remaining) and self._breaker.is_open)
         is_stalled = len(remaining) + len(deferred) == len(batch)
         if not is_stalled:
             self._moved.clear()
@@ -391,9 +398,14 @@ class DLQReaper(ConsumerActor):
         if remaining and is_stalled:
             self.ctx.send_after(self._timings.retry_s, RecordResults())
         elif self._results:
-            # Retry immediately. The remaining results either arrived during this pass or were rejected while the
-            # circuit breaker was half-open.
             self.put(RecordResults())
+
+    def _resize_batch(self, *, has_failed: bool) -> None:
+        """Adapt the batch size to the store, which would never catch up if every batch timed out and was repeated."""
+        if has_failed:
+            self._batch_size = 1
+        else:
+            self._batch_size = min(2 * self._batch_size, RESULTS_PREFETCH)
 
     def _pause_before_moving(self, deliveries: list[Delivery]) -> float:
         """Return the remaining pause in seconds. A pause starts when a moved result is delivered again."""
@@ -478,7 +490,7 @@ class DLQReaper(ConsumerActor):
         """Pass a recorded result to the features' hooks. Return false if the store is unavailable."""
         try:
             for hooks in self._hooks:
-                await within(self._timings.store_timeout_s, hooks.recorded(result))
+                await within(self._store.round_trip.extend(self._timings.store_timeout_s), hooks.recorded(result))
         except StoreError as error:
             return not isinstance(error, StoreUnavailable)  # Any other error would recur and block the queue.
         return True

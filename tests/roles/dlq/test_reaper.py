@@ -548,7 +548,7 @@ async def test_pending_results_are_recorded_together():
         proxy.record = record
         return proxy
 
-    count = 2 * dlq_reaper.RESULTS_PREFETCH
+    count = 3 * dlq_reaper.RESULTS_PREFETCH
     async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=0.5, retry_s=0.05)) as system:
         system.store.unavailable = True
         for n in range(count):
@@ -558,6 +558,37 @@ async def test_pending_results_are_recorded_together():
         await eventually(lambda: in_hand()[RESULTS_PENDING].unsettled == dlq_reaper.RESULTS_PREFETCH, "in hand")
         peak, system.store.unavailable = 0, False
         await all_done(system)
-        assert peak >= dlq_reaper.RESULTS_PREFETCH - 1  # One result is the circuit breaker's trial call.
+        assert peak >= dlq_reaper.RESULTS_PREFETCH / 2
         assert len(system.store.keys("fog:result:*")) == count
         assert not system.recorder.of(ActorExited)
+
+
+@pytest.mark.expensive
+async def test_pending_results_drain_although_full_batches_time_out():
+    running = 0
+
+    def wrap(store):
+        async def record(*args, **kwargs):
+            """Reply only when the whole batch is done, as the embedded store does after it has written to disk."""
+            nonlocal running
+            running += 1
+            try:
+                await anyio.lowlevel.checkpoint()
+                await anyio.sleep(0.1 * running)
+            finally:
+                running -= 1
+            return await store.record(*args, **kwargs)
+
+        proxy: Any = Hanging(store)
+        proxy.record = record
+        return proxy
+
+    count = dlq_reaper.RESULTS_PREFETCH
+    async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=1.0, retry_s=1.0)) as system:
+        system.store.unavailable = True
+        for n in range(count):
+            result = TaskResult(task_id=f"a-{n}", name="t", state="succeeded", finished=NOW)
+            await system.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(result), type="result"))
+        await eventually(lambda: system.broker.depths()[RESULTS_PENDING].unsettled == count, "the deliveries")
+        system.store.unavailable = False
+        await eventually(lambda: len(system.store.keys("fog:result:*")) == count, "the results", timeout=60)
