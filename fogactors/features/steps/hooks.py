@@ -36,13 +36,19 @@ from fogactors.tasks.process.relay import current_steps
 from fogactors.tasks.task import TaskDef
 from fogactors.util.bridge import LoopCall
 from fogactors.util.clock import loop_time
-from fogactors.util.timings import Timings
 from fogactors.wire.ids import GENERATED
 from fogactors.wire.messages import TaskMessage
 
 T = TypeVar("T")
 
 RETRY_S: Final = 0.5
+CONCURRENT_RETRIES: Final = 16
+"""The maximum number of steps that retry at the same time, so that they do not overload a store that has recovered."""
+MAX_WAITING_STEPS: Final = 1000
+"""The number of steps that are waiting for the store at which further steps are requeued instead of started.
+
+A waiting step releases its task's slot, so a worker would otherwise take its queue's whole backlog during an outage.
+"""
 REQUEUE_MARGIN_S: Final = 1.0
 _TASK_ID: Final = re.compile(rf'"({GENERATED}(?:(?:_[0-9a-f]+)?\.flow)?)"')
 """The JSON of the ID that `Submitter` gives to a task or a flow."""
@@ -65,6 +71,8 @@ class StepHooks(ExecutorHooks):
         self._tasks_with_steps: set[str] = set()
         """The IDs of the tasks that have run steps and are not yet settled."""
         self._is_writable = True
+        self._waiting_steps = 0
+        self._retries = anyio.Semaphore(CONCURRENT_RETRIES)
         self._writes: set[asyncio.Task[str]] = set()
         self._uploads: dict[tuple[str, str], asyncio.Task[str]] = {}
         """The unfinished writes that have payloads, by task ID and step name."""
@@ -99,7 +107,7 @@ class StepHooks(ExecutorHooks):
         upload = self._uploads.get((task_id, name))
         if upload is not None:  # An earlier attempt has run the step.
             return await self._wait_for_upload(task_id, name, upload)
-        value = await _with_retry(name, self._timings, partial(self._get, task_id, name))
+        value = await self._request(name, partial(self._get, task_id, name), has_run=False)
         if not value:
             return value
         return await self._fetch_result(task_id, name, value)
@@ -141,7 +149,7 @@ class StepHooks(ExecutorHooks):
             raise StepStoreUnavailable(f"step {name!r}: {error}") from error
         except (StoreError, *PERMANENT) as error:
             raise TaskResultError(f"step {name!r} ran, but its result cannot be stored: {error}") from error
-        stored = await _with_retry(name, self._timings, partial(self._put, task_id, name, value, task_ids))
+        stored = await self._request(name, partial(self._put, task_id, name, value, task_ids), has_run=True)
         return await self._fetch_result(task_id, name, stored)
 
     async def _fetch_result(self, task_id: str, name: str, value: str) -> str:
@@ -167,6 +175,39 @@ class StepHooks(ExecutorHooks):
             _, unfinished = await asyncio.wait(self._writes, timeout=self._timings.store_timeout_s)
             for write in unfinished:
                 write.cancel()
+
+    async def _request(self, name: str, call: Callable[[], Awaitable[T]], *, has_run: bool) -> T:
+        """Call the store for a step. The task keeps its slot while the store is slow, but not during an outage."""
+        with RequestTimeout(self._store.round_trip.extend(self._timings.store_timeout_s)):
+            try:
+                return await call()
+            except StepStoreUnavailable:
+                raise
+            except StoreUnavailable:
+                pass
+
+        if self._waiting_steps >= MAX_WAITING_STEPS and not has_run:
+            raise StepStoreUnavailable(f"step {name!r}: {self._waiting_steps} steps are already waiting for the store")
+        return await slot.waiting(partial(self._retry, name, call))
+
+    async def _retry(self, name: str, call: Callable[[], Awaitable[T]]) -> T:
+        wait_s = self._timings.step_wait_s
+        reason = "no reply"
+        self._waiting_steps += 1
+        try:
+            with RequestTimeout(wait_s):
+                while True:
+                    async with self._retries:
+                        try:
+                            return await call()
+                        except StepStoreUnavailable:
+                            raise
+                        except StoreUnavailable as error:
+                            reason = str(error)
+                        await anyio.sleep(RETRY_S)
+        finally:
+            self._waiting_steps -= 1
+        raise StepStoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")
 
     async def _get(self, task_id: str, name: str) -> str | None:
         try:
@@ -202,29 +243,3 @@ class StepHooks(ExecutorHooks):
         # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for
         # a slot, but not beyond the task's time limit.
         return LoopCall(self._loop, method, *args).result()
-
-
-async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[T]]) -> T:
-    """Call the store. If it is unavailable or slow, release the task's slot and retry."""
-    with anyio.move_on_after(timings.store_timeout_s):
-        try:
-            return await call()
-        except StepStoreUnavailable:
-            raise
-        except StoreUnavailable:
-            pass
-    return await slot.waiting(partial(_retry, name, timings.step_wait_s, call))
-
-
-async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
-    reason = "no reply"
-    with RequestTimeout(wait_s):
-        while True:
-            try:
-                return await call()
-            except StepStoreUnavailable:
-                raise
-            except StoreUnavailable as error:
-                reason = str(error)
-            await anyio.sleep(RETRY_S)
-    raise StepStoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")

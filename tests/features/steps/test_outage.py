@@ -6,6 +6,8 @@ import pytest
 
 from fogactors import Context, Service
 from fogactors.errors import StoreUnavailable
+from fogactors.features.steps import hooks
+from fogactors.features.steps.store import StepStore
 from fogactors.tasks.events import TaskRequeued
 from fogactors.testing import eventually
 from fogactors.wire.topology import retry_exchange
@@ -24,6 +26,16 @@ def charge() -> int:
 @shop.task
 async def in_loop(ctx: Context = Context()) -> int:
     return await ctx.step("charge", charge)
+
+
+@shop.task
+async def in_memory(ctx: Context = Context()) -> int:
+    """Run a step without a thread, so that a test can use virtual time."""
+
+    async def charge_in_loop() -> int:
+        return charge()
+
+    return await ctx.step("charge", charge_in_loop)
 
 
 @shop.task
@@ -81,6 +93,40 @@ async def test_delay_grows_while_task_is_requeued_repeatedly():
             return fog.ready(retry_exchange(4)) > 0
 
         await eventually(is_delayed_longer, "a longer delay", 30)
+
+
+@pytest.mark.expensive
+@pytest.mark.virtual_time
+async def test_backlog_stays_in_the_broker_during_an_outage():
+    async with shop.testing(skip_delays=False, serve=("light",)) as fog:
+        fog.store.unavailable = True
+        handles = await shop.submit_many(in_memory.call() for _ in range(hooks.MAX_WAITING_STEPS + 20))
+        await eventually(lambda: len(fog.recorder.of(TaskRequeued)) >= 20, "the requeues", 30)
+        assert len({event.task_id for event in fog.recorder.of(TaskRequeued)}) == 20
+        fog.store.unavailable = False
+        fog.advance(16)
+        assert await shop.results(handles, timeout=60) == [7] * len(handles)
+
+
+@pytest.mark.virtual_time
+async def test_retry_rate_does_not_grow_with_the_number_of_waiting_steps(monkeypatch):
+    reads = []
+
+    async def get(_store, task_id, _name):
+        reads.append(task_id)
+        raise StoreUnavailable("down")
+
+    count = 5 * hooks.CONCURRENT_RETRIES
+    monkeypatch.setattr(StepStore, "get", get)
+    async with shop.testing(serve=("light",)):
+        handles = await shop.submit_many(in_memory.call() for _ in range(count))
+        await eventually(lambda: len(set(reads)) == count, "the first reads")
+        reads.clear()
+        await asyncio.sleep(10 * hooks.RETRY_S)
+        assert len(reads) <= 11 * hooks.CONCURRENT_RETRIES
+        assert len(set(reads)) == count
+        monkeypatch.undo()
+        assert await shop.results(handles, timeout=60) == [7] * count
 
 
 async def test_step_is_not_repeated_while_store_rejects_writes():
