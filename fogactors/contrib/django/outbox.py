@@ -80,7 +80,7 @@ class Outbox:
     def _publish(self) -> None:
         if _is_in_memory(self._using):
             raise ConfigError(
-                f"an outbox publishes on a separate connection, which would lock the tables of the in-memory database "
+                "an outbox publishes on a separate connection, which would lock the tables of the in-memory database "
                 f'{self._using}; set the database\'s "TEST": {{"NAME": ...}} to a file path'
             )
         self._publisher.wake()

@@ -216,7 +216,7 @@ class OutboxPublisher:
         except FogError:
             raise
         except Exception as error:  # The driver's long traceback would be logged for every sweep.
-            text = f"cannot query the table {TABLE_NAME} (have you run your migrations?): {brief(error_info(error))}"
+            text = f"cannot query {TABLE_NAME} (if the table is missing, run migrations): {brief(error_info(error))}"
             raise FogError(text) from None
 
     def _log_failure(self, error: BaseException) -> None:
