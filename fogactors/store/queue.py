@@ -1,7 +1,7 @@
 """The queue of the requests that are waiting for a Redis connection.
 
-A long queue shows that the store is slow, not that it is down. If queued requests timed out, their callers would retry
-them, which adds load. Their timeouts therefore restart whenever an earlier request receives a reply.
+A long queue shows that the store is slow, not that it is unavailable. If queued requests timed out, their callers would
+retry them, which adds load. Their timeouts therefore restart whenever an earlier request receives a reply.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MAX_WAIT_S: Final = 10.0
 MAX_SILENCE_S: Final = 2.0
 """The maximum time in seconds that a request may wait while no reply arrives.
 
-If a request is sent just before its timeout, it is interrupted, which closes its connection.
+Without this limit, a request could be sent just before its timeout and be interrupted, which closes its connection.
 """
 
 

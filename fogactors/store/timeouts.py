@@ -3,8 +3,8 @@
 A request usually has several timeouts: the transport's and those of its callers. Each is registered in a context
 variable, so that the transport can extend all of them while the request makes progress.
 
-The timeouts restart when a reply arrives for an earlier request that this one is queued after, and for each part of a
-large reply. Upload progress cannot be observed, because Redis replies only after the last byte, and proxies accept data
+A queued request's timeouts restart when an earlier request receives a reply. Each part of a large reply also restarts
+them. Upload progress cannot be observed, because Redis replies only after the last byte, and proxies accept data
 long before they deliver it. An upload is therefore given extra time in proportion to its size.
 """
 

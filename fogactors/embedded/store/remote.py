@@ -188,7 +188,7 @@ class _StoreClientProtocol(asyncio.Protocol):
     def _record_progress(self, request_id: int) -> None:
         """Restart the timeouts of the requests that were sent after the given one.
 
-        The timeouts of earlier requests keep running, because those may be waiting for a disk that has stalled.
+        The timeouts of earlier requests keep running, because those requests may be waiting for a stalled disk.
         """
         self._restart_after = min(self._restart_after, request_id)
         now = self._loop.time()

@@ -45,7 +45,7 @@ RETRY_S: Final = 0.5
 CONCURRENT_RETRIES: Final = 16
 """The maximum number of steps that retry at the same time, so that they do not overload a store that has recovered."""
 MAX_WAITING_STEPS: Final = 1000
-"""The number of steps that are waiting for the store at which further steps are requeued instead of started.
+"""The limit on steps waiting for the store, at which a new step raises `StepStoreUnavailable` instead of waiting.
 
 A waiting step releases its task's slot, so a worker would otherwise take its queue's whole backlog during an outage.
 """

@@ -215,7 +215,7 @@ class OutboxPublisher:
                 return await self._run_queries(function)
         except FogError:
             raise
-        except Exception as error:  # The driver's long traceback would be logged for every sweep.
+        except Exception as error:  # Otherwise, every sweep would log the driver's long traceback.
             text = f"cannot query {TABLE_NAME} (if the table is missing, run migrations): {brief(error_info(error))}"
             raise FogError(text) from None
 
