@@ -347,9 +347,10 @@ async def test_reaper_stops_without_waiting_for_unconfirmed_step():
 
 @pytest.mark.system
 async def test_flow_larger_than_its_queue_waits_in_store():
-    async with shop.testing(roles=("dlq-reaper",)) as fog:
+    timings = Timings(flow_lease_s=600)  # A full window admits one more step after each lease, as a probe.
+    async with shop.testing(roles=("dlq-reaper",), timings=timings) as fog:
         await gather((times.call(n) for n in range(10_001)), into=total).submit()
-        await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps", timeout=60)
+        await eventually(lambda: fog.ready("tasks.normal") == timings.flow_window, "one window of steps", timeout=60)
 
 
 @pytest.mark.expensive
