@@ -25,16 +25,7 @@ from fogactors.errors import BusUnavailable, ConfigError, FogError, StoreError, 
 from fogactors.roles.background import OUTBOX_JOB
 from fogactors.service.background import CLEANUP_S, BackgroundJob
 from fogactors.service.client.direct import DirectClient
-from fogactors.service.outbox.table import (
-    TABLE_NAME,
-    LeasedRow,
-    Queries,
-    RowLease,
-    RunQueries,
-    SavedFlow,
-    SavedTask,
-    SavedWork,
-)
+from fogactors.service.outbox.table import LeasedRow, Queries, RowLease, RunQueries, SavedFlow, SavedTask, SavedWork
 from fogactors.service.service import Service
 from fogactors.tasks.placement import check_label
 from fogactors.util.bridge import in_event_loop
@@ -210,14 +201,8 @@ class OutboxPublisher:
         return min(timings.outbox_sweep_s * row.attempts**2, timings.outbox_lease_s)
 
     async def _query(self, function: Callable[[Queries], T]) -> T:
-        try:
-            async with asyncio.timeout(QUERY_S):
-                return await self._run_queries(function)
-        except FogError:
-            raise
-        except Exception as error:  # Otherwise, every sweep would log the driver's long traceback.
-            text = f"cannot query {TABLE_NAME} (if the table is missing, run migrations): {brief(error_info(error))}"
-            raise FogError(text) from None
+        async with asyncio.timeout(QUERY_S):
+            return await self._run_queries(function)
 
     def _log_failure(self, error: BaseException) -> None:
         # A client may choose not to connect, and leave its rows to the workers.

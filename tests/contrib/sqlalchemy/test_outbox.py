@@ -299,12 +299,6 @@ async def test_status_reports_outbox_that_is_not_draining(app: App, damage: str)
         await eventually(is_reported)
 
 
-async def test_missing_table_is_logged_with_advice(app: App, caplog: pytest.LogCaptureFixture):
-    await app.execute(sa.text("DROP TABLE fogactors_outbox"))
-    async with app.service.testing():
-        await eventually(lambda: caplog.text == Mentions("migrations", "no such table"))
-
-
 @KINDS
 @pytest.mark.parametrize(
     ("options", "error"),
