@@ -137,7 +137,6 @@ async def test_replies_to_later_requests_do_not_extend_a_timeout():
     async def poll():
         while True:
             await store.read_clock()
-            await anyio.sleep(0.01)
 
     async with serving(SlowDisk(delay_s=30)) as (_, port), client(port) as store, anyio.create_task_group() as tasks:
         await store.open()
