@@ -17,13 +17,11 @@ from typing import ClassVar, Final
 from msgspec import Struct
 
 from fogactors.errors import StoreError, StoreOverloaded, StoreUnreachable
+from fogactors.store.timeouts import current_timeout
 from fogactors.util.clock import monotonic
 
 SILENCE_S: Final = 0.9
-"""The number of seconds without any reply after which a cancelled request counts as a timeout.
-
-Callers' timeouts expire before the transport's timeout does.
-"""
+"""The number of seconds without any reply after which a caller's expired timeout starts an outage."""
 EXPLAINS_S: Final = 1.0
 """If a component fails within this many seconds of a failed request, the failure is attributed to the outage."""
 
@@ -131,7 +129,8 @@ class OutageMonitor:
             raise
         except asyncio.CancelledError:
             silent_s = monotonic() - max(started, self._replied_at)
-            if silent_s >= SILENCE_S:
+            timeout = current_timeout()
+            if timeout is not None and timeout.has_expired and silent_s >= SILENCE_S:
                 self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {silent_s:.1f} s"))
             raise
         if can_end:

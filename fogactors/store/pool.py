@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import anyio
 import redis
-from redis.asyncio import ConnectionPool, Redis
+from redis.asyncio import ConnectionPool
 from redis.exceptions import MasterDownError, ReadOnlyError, ResponseError
 
 from fogactors.store import internals
@@ -34,17 +34,6 @@ Reconnecting is necessary after a failover: the old primary becomes a replica th
 resolves to the new primary. Timeouts are not retried, because retrying would make an unavailable store appear merely
 slow.
 """
-
-
-class PooledClient(Redis):
-    """A client that closes its idle connections after a failover, because they still use the former primary."""
-
-    async def parse_response(self, connection: Any, command_name: str | bytes, **options: Any) -> Any:
-        try:
-            return await super().parse_response(connection, command_name, **options)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-        except REPLICA_ERRORS:
-            await self.connection_pool.disconnect(inuse_connections=False)
-            raise
 
 
 class NamedPool(ConnectionPool):

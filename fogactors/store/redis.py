@@ -25,7 +25,15 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from fogactors.errors import ConfigError, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
+from fogactors.errors import (
+    ConfigError,
+    StoreError,
+    StoreFull,
+    StoreRejected,
+    StoreUnavailable,
+    StoreUnreachable,
+    StoreUnsupported,
+)
 from fogactors.store.capabilities import (
     DESCRIBE,
     IS_SENTINEL,
@@ -43,13 +51,13 @@ from fogactors.store.clock import clock_of
 from fogactors.store.internals import NO_CLIENT_INFO
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
-from fogactors.store.pool import RETRY_AFTER, NamedPool, PooledClient, blocking_login, keepalive_options
-from fogactors.store.queue import RequestQueue
+from fogactors.store.pipeline import BATCH_BYTES, Pipeline, Request
+from fogactors.store.pool import REPLICA_ERRORS, RETRY_AFTER, NamedPool, blocking_login, keepalive_options
 from fogactors.store.replication import Replication
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sentinel import Discovery
 from fogactors.store.timeouts import RequestTimeout
-from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport, to_bytes
 from fogactors.util.clock import loop_time
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
@@ -59,16 +67,10 @@ T = TypeVar("T")
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
-"""The total request timeout in seconds, including logging in and retrying once. See also `RequestQueue`."""
+"""The timeout of a batch in seconds, including logging in and retrying once. See also `Pipeline`."""
 
 RETRIES: Final = 1
 """The number of times redis-py retries a request. A retry is needed when the server has closed a pooled connection."""
-CONNECTIONS: Final = 16
-"""The maximum number of concurrent requests.
-
-Redis handles one request at a time, so additional requests would only queue on the server. The limit also avoids the
-error that redis-py raises when its pool reaches 100 connections.
-"""
 
 REPLICA_TIMEOUT_S: Final = 0.8
 """The timeout in seconds for a replica to confirm a durable request. It is less than `Timings.store_timeout_s`."""
@@ -108,7 +110,7 @@ class RedisTransport(Transport):
         # With Redis Sentinel, the first request replaces this client before it has connected.
         self._address = self._url.addresses[0]
         self._client = self._client_at(self._address)
-        self._queue = RequestQueue(CONNECTIONS)
+        self._pipeline = Pipeline(self._send_batch)
         self._subscriptions: set[_Notifications] = set()
 
     @property
@@ -125,39 +127,37 @@ class RedisTransport(Transport):
         return self._discovery is None and not self.min_replicas
 
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
-        return await self._request(operation, command[0], partial(self._execute, operation, command, durable))
+        return await self._request(operation, self._encode(command, durable))
 
     async def run(
         self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
-        command = ("EVALSHA", script.sha, len(keys), *keys, *args)
+        request = self._encode(("EVALSHA", script.sha, len(keys), *keys, *args), durable)
+        request.script = script
+        return await self._request(operation, request)
 
-        async def send() -> Any:
-            try:
-                return await self._execute(operation, command, durable)
-            except NoScriptError:
-                # The pool reuses the latest connection, so the script is loaded on the server that lacks it.
-                await self._execute(operation, ("SCRIPT", "LOAD", script.source), durable)
-                return await self._execute(operation, command, durable)
+    async def download(self, operation: str, key: str) -> bytes | None:
+        request = self._encode(("GET", key), durable=False)
+        request.size = BATCH_BYTES  # Other requests must not wait for the reply.
+        return await self._request(operation, request)
 
-        return await self._request(operation, "EVALSHA", send)
-
-    def _execute(self, operation: str, command: Sequence[Argument], durable: bool) -> Awaitable[Any]:
-        if durable and self.min_replicas:
-            return self._run_and_replicate(operation, command)
-        return self._client.execute_command(*command)
+    def _encode(self, command: Sequence[Argument], durable: bool) -> Request:
+        """Encode a command in the caller's task, so that an invalid argument cannot fail a whole batch."""
+        name, *arguments = command
+        words = to_bytes(arguments)
+        return Request(str(name), words, sum(map(len, words)), is_replicated=durable and self.min_replicas > 0)
 
     @asynccontextmanager
     async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
-        await self._request("listen", "SUBSCRIBE", checkpoint)  # This selects the client for the current primary.
+        await self._request_alone("listen", "SUBSCRIBE", checkpoint)  # This selects the current primary's client.
         pubsub = self._client.pubsub()
         check_primary = None
         if self._discovery is not None:
-            check_primary = partial(self._check_primary, self._discovery, self._client)
+            check_primary = partial(self._check_primary, self._client)
         notifications = _Notifications(pubsub, check_primary, self._timings)
         self._subscriptions.add(notifications)
         try:
-            await self._request("listen", "SUBSCRIBE", partial(_subscribe, pubsub, channels))
+            await self._request_alone("listen", "SUBSCRIBE", partial(_subscribe, pubsub, channels))
             yield notifications
         finally:
             self._subscriptions.discard(notifications)
@@ -211,6 +211,7 @@ class RedisTransport(Transport):
         if self._discovery:
             self._discovery.close()
         with anyio.move_on_after(REPLY_TIMEOUT_S), _translate_errors("disconnect from Redis"):
+            await self._pipeline.close()
             for client in list(self._clients.values()):
                 await client.aclose()
 
@@ -222,17 +223,17 @@ class RedisTransport(Transport):
 
         async def probe() -> Any:
             try:
-                replies = await self._probe(PROBES)
+                replies = await self._send_commands(PROBES)
             except (RedisError, OSError) as error:
                 await self._check_port(error)
                 raise
             check_replies(replies, runs_scripts=runs_scripts, is_discovered=is_discovered)
             # With Redis Sentinel, durable requests wait for a replica as soon as one exists.
             if required or (is_discovered and required is None):
-                check_replication(await self._probe(REPLICATION_PROBES))
+                check_replication(await self._send_commands(REPLICATION_PROBES))
             return replies[0]
 
-        time = await self._request(operation, "TIME", probe)
+        time = await self._request_alone(operation, "TIME", probe)
         self._passed_checks.update({runs_scripts, False})
         return time
 
@@ -256,47 +257,96 @@ class RedisTransport(Transport):
             raise StoreUnsupported(reason) from None
 
     async def describe(self) -> dict[str, Any]:
-        replies = await self._request("describe Redis", "INFO", partial(self._probe, DESCRIBE))
+        replies = await self._request_alone("describe Redis", "INFO", partial(self._send_commands, DESCRIBE))
         return fields_of(*replies)
-
-    async def _probe(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
-        """Send commands in one round trip. The reply to a failed command is its exception."""
-        async with self._client.pipeline(transaction=False) as pipeline:
-            for command in commands:
-                pipeline.execute_command(*command)
-            return await pipeline.execute(raise_on_error=False)
 
     async def replication(self) -> Replication | None:
         if self._discovery is None:
             return None
         return await self._discovery.survey()
 
-    async def _request(self, operation: str, command: Argument, send: Callable[[], Awaitable[T]]) -> T:
-        """Wait for a free connection and call `send`, applying the request timeout and translating errors."""
-        self.check_open(operation)
-        queued_at = loop_time()
-        can_end = command not in SERVED_WHILE_LOADING
-        timeout_s = self.round_trip.extend(CALL_TIMEOUT_S)
-        is_bounded = anyio.current_effective_deadline() < queued_at + timeout_s  # The caller's timeout is shorter.
-        timeout = nullcontext() if is_bounded else _request_timeout(operation, timeout_s)
+    async def _request(self, operation: str, request: Request) -> Any:
+        """Send a request in the next batch, and return its reply."""
+        with self._watch(operation, request.command):
+            reply = await self._pipeline.request(request)
+            if isinstance(reply, StoreError):
+                raise type(reply)(f"{operation}: {reply}", code=reply.code) from reply
+            if isinstance(reply, Exception):
+                raise reply
+            return reply
 
-        with self._monitor.watch(operation, can_end=can_end), timeout, _translate_errors(operation):
-            await self._queue.acquire(operation)
-            try:
-                sent_at = loop_time()
-                if self._discovery is None:
-                    reply = await send()
-                else:
-                    await self._follow_primary(self._discovery)
-                    with self._discovery.watch():
-                        reply = await send()
-            finally:
-                self._queue.release()
-
+    async def _request_alone(self, operation: str, command: str, send: Callable[[], Awaitable[T]]) -> T:
+        """Call `send`, which uses the client directly, with a timeout."""
+        with self._watch(operation, command), _request_timeout(operation, self.round_trip.extend(CALL_TIMEOUT_S)):
+            await self._follow_primary()
+            sent_at = loop_time()
+            with _translate_errors(operation):
+                reply = await send()
         if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
-            self._queue.record_reply()
             self.round_trip.record(sent_at, loop_time())
         return reply
+
+    @contextmanager
+    def _watch(self, operation: str, command: str) -> Generator[None]:
+        """Translate a request's errors, and report its outcome to the outage monitor and to Sentinel discovery."""
+        self.check_open(operation)
+        with (
+            self._monitor.watch(operation, can_end=command not in SERVED_WHILE_LOADING),
+            _translate_errors(operation),
+            self._discovery.watch() if self._discovery else nullcontext(),
+        ):
+            yield
+
+    async def _send_batch(self, batch: list[Request]) -> list[Any]:
+        """Send a batch, and repeat the requests that were rejected because the server has changed."""
+        timeout_s = self.round_trip.extend(CALL_TIMEOUT_S)
+        callers = [request.timeout for request in batch if request.timeout is not None]
+        with RequestTimeout(timeout_s, callers=callers):
+            await self._follow_primary()
+            replies = await self._execute(batch)
+
+            if misdirected := _rejected(replies, REPLICA_ERRORS):  # The idle connections also use the former primary.
+                await self._client.connection_pool.disconnect(inuse_connections=False)
+                replies |= await self._execute(misdirected)
+
+            if unknown := _rejected(replies, NoScriptError):
+                scripts = dict.fromkeys(request.script for request in unknown if request.script)
+                replies |= await self._execute(unknown, list(scripts))
+            return list(replies.values())
+        raise StoreUnreachable(f"Redis did not reply within {timeout_s:g} s")
+
+    async def _execute(self, batch: list[Request], scripts: Sequence[LuaScript] = ()) -> dict[Request, Any]:
+        """Load scripts and run requests in one round trip. The reply to a failed request is its exception."""
+        address = self._address
+        required = self.min_replicas if batch[0].is_replicated else 0
+        commands: list[Sequence[Argument]] = [("SCRIPT", "LOAD", script.source) for script in scripts]
+        commands += ((request.command, *request.arguments) for request in batch)
+        if required:
+            # `WAIT` covers only writes sent on the same connection. That is insufficient for a command that finds an
+            # unreplicated write and therefore changes nothing, such as a retry or a duplicate. Publishing a message
+            # moves the connection to the end of the replication stream. Unlike a write, it works on a full store.
+            commands += [("PUBLISH", REPLICATION_CHANNEL, ""), ("WAIT", required, round(REPLICA_TIMEOUT_S * 1000))]
+
+        sent_at = loop_time()
+        replies = await self._send_commands(commands)
+        self.round_trip.record(sent_at, loop_time())
+
+        loaded = replies[: len(scripts)]
+        for reply in loaded:
+            if isinstance(reply, ResponseError):
+                return dict.fromkeys(batch, reply)
+        outcomes = dict(zip(batch, replies[len(scripts) :], strict=False))
+        if required and (error := await self._replication_error(address, required, *replies[-2:])):
+            outcomes |= {request: error for request, reply in outcomes.items() if not isinstance(reply, Exception)}
+        return outcomes
+
+    async def _send_commands(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        """Send commands in one round trip. The reply to a failed command is its exception."""
+        pipeline = self._client.pipeline(transaction=False)
+        for command in commands:
+            pipeline.execute_command(*command)
+        # If redis-py raised an error, it would add the command's arguments to the message.
+        return await pipeline.execute(raise_on_error=False)
 
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
@@ -304,52 +354,42 @@ class RedisTransport(Transport):
             options = _options(AsyncRetry, self._timings) | {"socket_timeout": None}  # See `_request_timeout`.
             url = self._url.of_server(address)
             pool = NamedPool.from_url(url, name=self._name, round_trip=self.round_trip, **options)  # pyright: ignore[reportUnknownMemberType]
-            self._clients[address] = PooledClient.from_pool(pool)
+            self._clients[address] = redis.asyncio.Redis.from_pool(pool)
         return self._clients[address]
 
-    async def _follow_primary(self, discovery: Discovery) -> None:
-        """Send subsequent requests to the current primary."""
-        self._address = await discovery.primary()
-        self._client = self._client_at(self._address)
+    async def _follow_primary(self) -> None:
+        """With Redis Sentinel, send subsequent requests to the current primary."""
+        if self._discovery is not None:
+            self._address = await self._discovery.primary()
+            self._client = self._client_at(self._address)
 
-    async def _check_primary(self, discovery: Discovery, client: Any) -> None:
+    async def _check_primary(self, client: Any) -> None:
         """Raise `StoreUnavailable` if `client` is connected to a former primary, which may still reply to pings."""
-        await self._follow_primary(discovery)
+        await self._follow_primary()
         if client is not self._client:
             raise StoreUnavailable("listen: Redis Sentinel has promoted another primary")
 
-    async def _run_and_replicate(self, operation: str, command: Sequence[Argument]) -> Any:
-        """Run a command, and return its reply once the replicas have everything that the command wrote or read.
-
-        `WAIT` covers only writes sent on the same connection. That is insufficient for a command that finds an
-        unreplicated write and therefore changes nothing, such as a retry or a duplicate. Publishing a message moves the
-        connection to the end of the replication stream. Unlike a write, it needs no disk access and works on a full
-        store.
-        """
-        client = self._client
-        address = self._address
-        required = self.min_replicas
-        pipeline = client.pipeline(transaction=False)
-        pipeline.execute_command(*command).publish(REPLICATION_CHANNEL, "")
-        pipeline.wait(required, round(REPLICA_TIMEOUT_S * 1000))
-        # If redis-py raised the error, it would add the command's arguments to the message.
-        reply, published, confirmed = await pipeline.execute(raise_on_error=False)
-
-        if "WAIT cannot be used with replica" in str(confirmed):  # See `RETRY_AFTER`, which pipelines do not apply.
-            await client.connection_pool.disconnect(inuse_connections=False)
-        for response in (reply, published, confirmed):
-            if isinstance(response, ResponseError):
-                raise response
+    async def _replication_error(self, address: str, required: int, published: Any, confirmed: Any) -> Exception | None:
+        """Return an error unless the replicas have everything that a batch wrote or read on the server at `address`."""
+        if "WAIT cannot be used with replica" in str(confirmed):
+            await self._client_at(address).connection_pool.disconnect(inuse_connections=False)
+        for reply in (published, confirmed):
+            if isinstance(reply, ResponseError):
+                return reply
         if confirmed < required:
-            raise StoreUnavailable(
-                f"{operation}: {confirmed} of {required} required replicas confirmed the request within "
-                f"{REPLICA_TIMEOUT_S:g} s; it may still take effect, and `fogactors status` shows the replicas"
+            return StoreUnavailable(
+                f"{confirmed} of {required} required replicas confirmed the request within {REPLICA_TIMEOUT_S:g} s; "
+                "it may still take effect, and `fogactors status` shows the replicas"
             )
         if self._discovery and not await self._discovery.is_still_primary(address, self.round_trip.seconds):
-            raise StoreUnavailable(
-                f"{operation}: Redis Sentinel is replacing the primary at {address}; the request may still take effect"
+            return StoreUnavailable(
+                f"Redis Sentinel is replacing the primary at {address}; the request may still take effect"
             )
-        return reply
+        return None
+
+
+def _rejected(replies: dict[Request, Any], errors: type[Exception] | tuple[type[Exception], ...]) -> list[Request]:
+    return [request for request, reply in replies.items() if isinstance(reply, errors)]
 
 
 class _Notifications:

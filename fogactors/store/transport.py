@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, ClassVar, Final, cast
 
@@ -34,6 +34,11 @@ def transient(prefix: str) -> str:
 def is_transient(key: bytes) -> bool:
     """Return whether a key has a prefix that was passed to `transient`."""
     return key.startswith(tuple(_transient_prefixes))
+
+
+def to_bytes(command: Iterable[Argument]) -> list[bytes]:
+    """Encode a command's name and arguments as a Redis client would."""
+    return [word if isinstance(word, bytes) else str(word).encode() for word in command]
 
 
 def ttl_ms(seconds: float) -> int:
@@ -101,6 +106,10 @@ class Transport(ABC):
     ) -> Any:
         """Run a script and return its reply. See `command` for `operation` and `durable`."""
         return await self.command(operation, "EVALSHA", script.sha, len(keys), *keys, *args, durable=durable)
+
+    async def download(self, operation: str, key: str) -> bytes | None:
+        """Return a value that may be large, or `None` if it does not exist. The request is not durable."""
+        return await self.command(operation, "GET", key, durable=False)
 
     @abstractmethod
     def listen(self, *channels: str) -> AbstractAsyncContextManager[Notifications]:

@@ -21,6 +21,7 @@ from fogactors.bus.base import Bus
 from fogactors.errors import BusError, StoreError, StoreUnavailable
 from fogactors.store import Store
 from fogactors.store.damage import restoration_report
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.util.clock import utc_now
 from fogactors.util.entropy import new_rng
 from fogactors.util.timings import Timings
@@ -74,7 +75,7 @@ class RestorationReporter:
         if self._store is None or not self._unsaved:
             return
         unsaved = set(self._unsaved)
-        with anyio.move_on_after(self._store.round_trip.extend(REPORT_S)):
+        with RequestTimeout(self._store.round_trip.extend(REPORT_S)):
             try:
                 await self._store.damage.report(restoration_report(unsaved, self._store.clock.now()))
             except StoreUnavailable:

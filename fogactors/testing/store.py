@@ -10,14 +10,13 @@ from typing import Any, Final, Literal
 from msgspec import json
 
 from fogactors.embedded.store.keyspace import Keyspace
-from fogactors.embedded.store.protocol import to_bytes
 from fogactors.features.actors import store as actors
 from fogactors.store.holds import holder_key
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key
 from fogactors.store.scripts import find_script
-from fogactors.store.transport import Argument
+from fogactors.store.transport import Argument, to_bytes
 from fogactors.util.clock import monotonic
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskResult

@@ -19,13 +19,12 @@ from typing import Any
 import redis
 
 from fogactors.embedded.store.keyspace import Keyspace
-from fogactors.embedded.store.protocol import to_bytes
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store import Clock
 from fogactors.store.groups import _EXPIRE_MEMBERS
 from fogactors.store.nodes import _READ_NODES
 from fogactors.store.scripts import SHEBANG, find_script
-from fogactors.store.transport import BlockingTransport, Transport
+from fogactors.store.transport import BlockingTransport, Transport, to_bytes
 from tests.store.restricted import connection_from
 
 PREAMBLE = """

@@ -11,11 +11,10 @@ from msgspec import json
 from fogactors.embedded.store.commands import COMMANDS
 from fogactors.embedded.store.data import Database, ReplyError
 from fogactors.embedded.store.lua import LuaSandbox
-from fogactors.embedded.store.protocol import to_bytes
 from fogactors.errors import StoreError, StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store.budget import DISK_RATIO, MEMORY_MB
 from fogactors.store.scripts import SHEBANG, find_script
-from fogactors.store.transport import Argument
+from fogactors.store.transport import Argument, to_bytes
 from fogactors.util.clock import monotonic, unix_time
 
 if TYPE_CHECKING:

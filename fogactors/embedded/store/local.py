@@ -13,10 +13,9 @@ from anyio.lowlevel import checkpoint
 from fogactors.core.timers import Waiter, resolve
 from fogactors.embedded.store.inbox import Inbox
 from fogactors.embedded.store.keyspace import Keyspace
-from fogactors.embedded.store.protocol import to_bytes
 from fogactors.errors import StoreError
 from fogactors.store.clock import Clock
-from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport, to_bytes
 
 
 class LocalTransport(Transport):

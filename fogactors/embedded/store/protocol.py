@@ -10,12 +10,9 @@ about 0.1 s to every CLI command.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, Final
 
 from msgspec import Struct, msgpack
-
-from fogactors.store.transport import Argument
 
 HEADER: Final = b"FOGSTOR1"
 MAX_REQUEST_BYTES: Final = 64 * 1024 * 1024
@@ -54,11 +51,6 @@ class StoreNotification(Struct, array_like=True, tag=1):
 
 decode_request: Final = msgpack.Decoder(StoreRequest).decode
 decode_reply: Final = msgpack.Decoder[StoreReply | StoreNotification](StoreReply | StoreNotification).decode
-
-
-def to_bytes(command: Iterable[Argument]) -> list[bytes]:
-    """Encode a command's name and arguments as a Redis client would."""
-    return [word if isinstance(word, bytes) else str(word).encode() for word in command]
 
 
 def frame(content: Struct | bytes) -> bytes:

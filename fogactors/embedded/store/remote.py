@@ -25,13 +25,12 @@ from fogactors.embedded.store.protocol import (
     decode_reply,
     frame,
     pop_frame,
-    to_bytes,
 )
 from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store.clock import clock_of
 from fogactors.store.outage import OutageMonitor, monitor_of
 from fogactors.store.timeouts import RESTART_INTERVAL_S, SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
-from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport, to_bytes
 from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
 

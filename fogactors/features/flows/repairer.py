@@ -23,6 +23,7 @@ from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt, within
 from fogactors.store.loss import DataLoss, mark_of, time_of
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryWriter
@@ -137,6 +138,6 @@ class FlowRepairer(Actor[None]):
         if not self._bus.is_open:
             return []
         # Ignore store outages here, because the heartbeat already reports them.
-        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
+        with RequestTimeout(self._timings.store_timeout_s), suppress(StoreError):
             return await FlowStore(self._store).due(CONCURRENCY, self._timings.flow_lease_s)
         return []

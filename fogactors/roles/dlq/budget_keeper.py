@@ -9,7 +9,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-import anyio
 from msgspec import Struct
 
 from fogactors.core import Actor
@@ -19,6 +18,7 @@ from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.client import read_backlogs
 from fogactors.roles.base import RoleContext
 from fogactors.store.nodes import MAX_LOST
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.wire.messages import ActorCounts, LimitBacklog, NodeState, StoreMemory
 
 MAX_ACTOR_TYPES: Final = 500
@@ -103,7 +103,7 @@ class BudgetKeeper(Actor[None]):
     async def handle(self, message: None) -> None:
         async with move_on_when(self.ctx.wait_stop):
             # Ignore store outages here, because the heartbeat already reports them.
-            with anyio.move_on_after(self._interval_s), suppress(StoreError):
+            with RequestTimeout(self._interval_s), suppress(StoreError):
                 await self._store.damage.scrub()
                 await self._budget.trim()
                 usage = await self._budget.usage()

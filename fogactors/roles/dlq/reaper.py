@@ -58,6 +58,7 @@ from fogactors.roles.dlq.topology_keeper import TopologyKeeper
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.budget import Backpressure, FlowBackpressure
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     from_delivery,
@@ -519,7 +520,7 @@ class HistoryKeeper(Actor[None]):
         self.ctx.send_after(0.0, None)
 
     async def handle(self, message: None) -> None:
-        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
+        with RequestTimeout(self._timings.store_timeout_s), suppress(StoreError):
             if self.ctx.now() >= self._limit_at:
                 await self._store.history.limit(self._config.retention_s, self._config.max_mb << 20)
                 self._limit_at = self.ctx.now() + LIMIT_EVERY_S

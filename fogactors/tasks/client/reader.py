@@ -26,6 +26,7 @@ from msgspec import Raw
 from fogactors.errors import ResultExpired, ResultTimeout, StoreError, StoreUnavailable, SubmitterClosed, WireError
 from fogactors.store import Store
 from fogactors.store.results import DONE, ResultsReady, holder_of
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.foreign import ForeignChannels
 from fogactors.tasks.client.handle import Handle
@@ -158,7 +159,7 @@ class ResultReader:
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`."""
-        with suppress(StoreError, WireError), anyio.move_on_after(self._store.round_trip.extend(OPTIONAL_REQUEST_S)):
+        with suppress(StoreError, WireError), RequestTimeout(self._store.round_trip.extend(OPTIONAL_REQUEST_S)):
             return await self._store.results(task_ids)
         return []  # `wait` retries, and explains the problem.
 

@@ -10,6 +10,7 @@ import anyio
 
 from fogactors.errors import BusError, StoreError
 from fogactors.store.breaker import within
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
@@ -133,7 +134,7 @@ class Quarantine:
         record = self._records[source]
         has_others = False
         vouched: list[str] | None = None
-        with anyio.move_on_after(self._timeout_s()), suppress(StoreError):
+        with RequestTimeout(self._timeout_s()), suppress(StoreError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
         with anyio.move_on_after(self._timeout_s()), suppress(BusError):
             # The broker's count includes cancelled consumers that still have unsettled tasks, and consumers that start

@@ -19,6 +19,7 @@ from fogactors.store.budget import MIN_RETENTION_S, Backpressure, FlowBackpressu
 from fogactors.store.clock import Clock
 from fogactors.store.outage import ComponentOutage
 from fogactors.store.results import holder_of
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.events import ResultsDelayed
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
@@ -215,7 +216,7 @@ class GuardedStore:
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """
-        with anyio.move_on_after(self._store.round_trip.extend(self._breaker.timeout_s)), suppress(StoreError):
+        with RequestTimeout(self._store.round_trip.extend(self._breaker.timeout_s)), suppress(StoreError):
             await self._store.release_start(start)
             return True
         return False

@@ -29,6 +29,7 @@ from fogactors.errors import (
     StoreUnavailable,
     StoreUnreachable,
 )
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.payloads import readers
 from fogactors.tasks.payloads.backends import CHECKSUM_BYTES, Backend, ExternalBackend, Memory, open_url, run_local
 from fogactors.tasks.payloads.cache import REHASHED_BYTES, Pin, content_id, has_content, local_cache, seal, writing
@@ -201,7 +202,7 @@ class Payloads:
             return
         self._reported_at = loop_time()
         _log.warning("cannot transfer a payload: %s", error)
-        with anyio.move_on_after(self._store_timeout_s), suppress(StoreError):
+        with RequestTimeout(self._store_timeout_s), suppress(StoreError):
             await self.index.report(str(error))
 
     # -- uploading
@@ -301,7 +302,7 @@ class Payloads:
 
     async def renew(self, references: Iterable[Reference], holder: Holder) -> None:
         """Add stored payloads to a holder, and extend its TTL. Store errors are ignored."""
-        with anyio.move_on_after(self._store_timeout_s), suppress(StoreError):
+        with RequestTimeout(self._store_timeout_s), suppress(StoreError):
             ids = [reference.id for reference in references]
             await self.index.hold(holder, self._ttl_s(holder), ids, is_forced=True)
 
@@ -312,7 +313,7 @@ class Payloads:
 
     async def finish(self, task_id: str) -> None:
         """Release the payloads of a task whose result was recorded before they were stored. Errors are ignored."""
-        with anyio.move_on_after(self._store_timeout_s), suppress(StoreError):
+        with RequestTimeout(self._store_timeout_s), suppress(StoreError):
             await self.index.finish(task_id)
 
     def _ttl_s(self, holder: Holder) -> float:

@@ -230,7 +230,7 @@ class PayloadIndex(FeatureStore):
     async def read_part(self, copy: str, number: int) -> bytes | None:
         """Return a part that is in memory, or `None` if it does not exist."""
         key = f"fog:payload:part:{copy}:{number}"
-        return await self.transport.command("download a payload", "GET", key, durable=False)
+        return await self.transport.download("download a payload", key)
 
     async def mark(self, copy: StoredCopy, *, is_complete: bool) -> None:
         """Record whether a copy is complete. The next upload of an incomplete copy writes all of its parts."""
