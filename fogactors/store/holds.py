@@ -18,6 +18,7 @@ from fogactors.store.budget import KEY_BYTES
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 
+HOLDER_PREFIX: Final = "fog:hold:by:"
 BATCH: Final = 200
 """The maximum number of holds per request, so that no request blocks the store for long."""
 HOLD_BYTES: Final = 3 * KEY_BYTES
@@ -54,4 +55,4 @@ def _holder(holder: str, ttl_s: float) -> dict[str, Any]:
 
 
 def holder_key(holder: str) -> str:
-    return f"fog:hold:by:{holder}"
+    return HOLDER_PREFIX + holder

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal
 
@@ -77,6 +77,23 @@ class ResultsReady(Struct, frozen=True, gc=False, omit_defaults=True):
     result: TaskResult | None = None
 
 
+class FollowUp(Struct, frozen=True):
+    """A feature's work that runs in the script that stores a batch of results, which saves a request for each task.
+
+    It runs after the whole batch, and only if its task's result was stored. Of several follow-ups in a batch that have
+    the same name and argument, only the first runs.
+
+    Attributes:
+        name: The name of a function in `follow_ups` (see `lua/results/_hooks.lua`).
+        argument: The argument of that function.
+        on_reply: Receives the function's reply, or `None` if the function failed or declined to run.
+    """
+
+    name: str
+    argument: str
+    on_reply: Callable[[Any], None] = lambda _: None
+
+
 class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
@@ -128,11 +145,12 @@ class ResultOperations(Operations):
         registered: Sequence[TaskResult] = (),
         ttl_s: float = RESULT_TTL_S,
         channel: str | None = None,
+        follow_ups: Sequence[tuple[int, FollowUp]] = (),
     ) -> list[int]:
         """Store several results in one request.
 
         Each channel receives a single notification that lists the tokens of its finished tasks.
-        To stay cheap, this method does not release the keys of unique tasks. Use `record` for those.
+        To stay cheap, this method releases the key of a unique task only if a follow-up requests that.
 
         Args:
             results: The results to store. They must all have the same `result_ttl`.
@@ -140,6 +158,7 @@ class ResultOperations(Operations):
             ttl_s: How long to keep the results, in seconds, unless they have a `result_ttl`.
             channel: The `result_channel` of the first task. If the batch is a single small result, the notification
                 includes the result, and is sent on this channel instead of the public one. See also `PUSHED`.
+            follow_ups: The follow-ups, each with the index of its result.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.
@@ -174,12 +193,17 @@ class ResultOperations(Operations):
                 bodies=bodies,
                 notifications=notifications,
                 chunks=chunks_of([(result.task_id, result.generation) for result in results]),
+                requests=[f"{index + 1} {follow_up.name} {follow_up.argument}" for index, follow_up in follow_ups],
             )
         except MessageTooLarge:
             return list(range(len(results)))
         if reply == MUST_WAIT:
             raise Backpressure
-        return [position - 1 for position in reply]
+        others, follow_up_replies = reply
+        for position, follow_up_reply in follow_up_replies:
+            _, follow_up = follow_ups[position - 1]
+            follow_up.on_reply(follow_up_reply)
+        return [position - 1 for position in others]
 
     async def result(self, task_id: str) -> TaskResult | None:
         """Return a task's result, or `None` if there is none."""

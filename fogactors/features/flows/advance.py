@@ -103,9 +103,17 @@ class Advancer:
         return FlowStore(self.store)
 
     async def advance(
-        self, flow_id: str, turn: WindowTurn | None = None, *, is_cancelled: bool = False, has_step: bool = False
+        self,
+        flow_id: str,
+        turn: WindowTurn | None = None,
+        *,
+        taken: FlowWork | None = None,
+        is_cancelled: bool = False,
+        has_step: bool = False,
     ) -> int | None:
         """Perform a flow's pending work, and return the number of its steps that are in flight.
+
+        Pass `taken` if another script has already taken the first page of that work.
 
         If an error occurs, log it and return `None`. The flow will become due again later.
 
@@ -118,7 +126,8 @@ class Advancer:
             published = 0
             window = self.timings.flow_window
             while True:
-                work = await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn)
+                work = taken or await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn)
+                taken = None
                 turn = None
                 if work.is_finished:
                     await self._finish(flow_id, work)

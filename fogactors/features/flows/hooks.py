@@ -7,7 +7,6 @@ afterward.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
@@ -22,7 +21,7 @@ from fogactors.features.flows.advance import Advancer
 from fogactors.features.flows.model import ResultPage, WindowTurn
 from fogactors.features.flows.results import current_results, fetch_payloads, paged_type, read_items, read_value
 from fogactors.features.flows.returned import Replacer
-from fogactors.features.flows.store import FlowStore
+from fogactors.features.flows.store import FlowStore, decode_work, take_follow_up
 from fogactors.tasks import slot
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.submitter import Submitter
@@ -44,8 +43,6 @@ from fogactors.tasks.payloads.values import decode_value
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Outline, TaskDef
 from fogactors.tasks.times import longest_s
-from fogactors.util.clock import loop_time
-from fogactors.util.latency import REMOTE_S
 from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import amend, encode
 from fogactors.wire.ids import FLOW, flow_of, is_replay, node_of
@@ -53,8 +50,6 @@ from fogactors.wire.messages import TaskMessage
 
 COLLECT_S: Final = 0.1
 """The delay in seconds before advancing a flow that has a full window in flight. Larger batches are cheaper."""
-HEAD_START_S: Final = 0.003
-"""The delay in seconds between sending a step's result and advancing its flow early. See `settling`."""
 TURNS: Final = 8
 """The maximum number of waiting flows per queue that an executor advances concurrently."""
 _PAST_END: Final = 2**32
@@ -64,6 +59,8 @@ _REPLACED: Final = "it returned a flow, whose result goes to the next step or to
 
 class FlowHooks(ExecutorHooks):
     """The hooks that prepare flow steps and advance their flows."""
+
+    settles = False
 
     def __init__(self, executor: ExecutorContext) -> None:
         super().__init__(executor)
@@ -87,7 +84,6 @@ class FlowHooks(ExecutorHooks):
         self._readers: dict[HeldTask, Callable[[], AsyncIterator[Any]]] = {}
         """The function that reads the input of each step that takes a `Results` argument."""
         self._finished_cache: dict[str, asyncio.Future[Cancelled | None]] = {}
-        self._advanced_early_at = -math.inf
         self._advancing: dict[str, bool] = {}
         """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
         self._received: dict[str, int] = {}
@@ -185,26 +181,23 @@ class FlowHooks(ExecutorHooks):
         """Discard a flow's cached state, so that its next step reads the state from the store."""
         self._finished_cache.pop(task_id, None)
 
-    async def settling(self, held: HeldTask, outcome: Outcome) -> None:
-        """On a remote worker, advance a step's flow while its result is still in transit, which saves a round trip.
-
-        Advancing a flow is always safe. If this request overtakes the result, it finds no work, and `settled`
-        advances the flow as usual. To limit the extra load, this happens at most once per round trip.
-        """
-
-        async def advance(flow_id: str) -> None:
-            await asyncio.sleep(HEAD_START_S)
-            await self._advancer.advance(flow_id, is_cancelled=self._executor.is_cancelled(flow_id), has_step=True)
-
-        now = loop_time()
-        round_trip_s = self._advancer.store.round_trip.seconds
-        is_due = isinstance(outcome, Succeeded) and REMOTE_S <= round_trip_s <= now - self._advanced_early_at
-        if not is_due:
-            return
+    def finished(self, held: HeldTask) -> None:
+        """Let the script that stores a step's result also take the next steps."""
         flow_id = flow_of(held.task)
-        if flow_id is not None and not self._store.is_unavailable:
-            self._advanced_early_at = now
-            self._jobs.start(advance(flow_id))
+        if flow_id is not None:
+            on_taken = partial(self._on_taken, held.task, flow_id)
+            held.follow_ups += (take_follow_up(flow_id, self._window, self._advancer.timings.flow_lease_s, on_taken),)
+
+    def _on_taken(self, task: TaskMessage, flow_id: str, reply: Any) -> None:
+        work = None
+        if reply is not None:
+            with suppress(WireError):
+                work = decode_work(flow_id, reply)
+        if work is None:  # The separate request reports the error, if there is one.
+            self._advance_after(task)
+        else:
+            is_cancelled = self._executor.is_cancelled(flow_id)
+            self._jobs.start(self._advancer.advance(flow_id, taken=work, is_cancelled=is_cancelled, has_step=True))
 
     def settled(self, held: HeldTask, outcome: Outcome) -> None:
         if not isinstance(outcome, Returned):

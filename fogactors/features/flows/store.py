@@ -1,7 +1,7 @@
 """Storage for flow state.
 
 `model` defines the data types, and `FlowStore` runs the scripts in `lua`. The state transitions are in
-`_advancing.lua`, and `take.lua` selects the steps to publish next.
+`_advancing.lua`, and `_taking.lua` selects the steps to publish next.
 
 **Nodes and slots.** A flow is stored as numbered nodes. Steps are numbered upward from 1, and gathers and error
 handlers downward from -1. A node may fill a *slot*, which is the position of one member in the results of a gather.
@@ -23,7 +23,8 @@ and advance the flow in the same atomic operation that stores the result, regard
   code `flow_cancelled` also fills `END`. This is needed because only the executors, and not the store, learn of a
   cancellation during a store outage.
 
-Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
+Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. To save a
+request, the scripts that add nodes and that store a batch of results can also take the steps. The flow keeps
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
 
 `take` returns only the steps that fit in the window of their queue (see `windows`). To find them, it
@@ -84,7 +85,7 @@ Times are in milliseconds and use the store's clock.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, Final, cast
 
 import msgspec
@@ -109,6 +110,7 @@ from fogactors.features.flows.model import (
     WindowTurn,
 )
 from fogactors.store.client import FeatureStore
+from fogactors.store.results import FollowUp
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import ttl_ms
 from fogactors.wire.access import EXECUTORS, RECORDERS, RedisGrants
@@ -179,7 +181,17 @@ class FlowStore(FeatureStore):
         Raises:
             StoreFull: Flows have reached their share of the memory, or this flow is too large.
         """
-        is_added = await self._run(
+        return bool(await self._add(head, nodes, lease_s, window_size=None, step_lease_ms=None))
+
+    async def add_and_take(
+        self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float, window: int, step_lease_s: float
+    ) -> FlowWork | None:
+        """Call `add` and `take` in one script. Return `None` if `add` would return `False`."""
+        reply = await self._add(head, nodes, lease_s, window_size=window, step_lease_ms=round(step_lease_s * 1000))
+        return decode_work(head.id, reply) if reply else None
+
+    async def _add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float, **taking: int | None) -> Any:
+        return await self._run(
             "submit a flow",
             _ADD,
             head.id,
@@ -187,8 +199,8 @@ class FlowStore(FeatureStore):
             lease_ms=round(lease_s * 1000),
             encoded_nodes=_encode_nodes(nodes),
             has_first_step=any(node.number == 1 for node in nodes),
+            **taking,
         )
-        return bool(is_added)
 
     async def reserve(
         self, flow_id: str, step: int, generation: int, token: str, nodes: Sequence[FlowNode]
@@ -258,7 +270,7 @@ class FlowStore(FeatureStore):
             turn_queue=turn.queue if turn else None,
             turn_steps=turn.steps if turn else None,
         )
-        return _decode_work(flow_id, reply)
+        return decode_work(flow_id, reply)
 
     async def release(self, queue: str, sequence: int, window: int, lease_s: float, limit: int) -> list[WindowTurn]:
         """Record that the steps up to `sequence` have left a queue, and share the free slots among waiting flows.
@@ -298,8 +310,8 @@ class FlowStore(FeatureStore):
         return bool(is_deferred)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
-        """Record that steps leased by `take` have been published."""
-        await self._run("confirm the steps of a flow", _CONFIRM, flow_id, numbers=numbers)
+        """Record that steps leased by `take` have been published. If this write is lost, they are republished."""
+        await self._run("confirm the steps of a flow", _CONFIRM, flow_id, numbers=numbers, durable=False)
 
     async def confirm_handlers(self, flow_id: str, names: Sequence[str]) -> None:
         """Record that handler runs leased by `take` have been published."""
@@ -420,7 +432,13 @@ class FlowStore(FeatureStore):
         return statuses
 
 
-def _decode_work(flow_id: str, reply: Any) -> FlowWork:
+def take_follow_up(flow_id: str, window: int, lease_s: float, on_reply: Callable[[Any], None]) -> FollowUp:
+    """Return the follow-up that is equivalent to `FlowStore.take`. Pass its reply to `decode_work`."""
+    return FollowUp("take_steps", f"{window} {round(lease_s * 1000)} {flow_id}", on_reply)
+
+
+def decode_work(flow_id: str, reply: Any) -> FlowWork:
+    """Decode the reply of a script that has taken steps. Raises `WireError` if the flow is corrupt."""
     ready, has_more, outcome, in_flight, runs = reply
     steps = [ReadyStep(number, Raw(task), bool(is_repeat), *rest) for number, task, is_repeat, *rest in ready]
     handlers = [

@@ -16,7 +16,7 @@ from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavai
 from fogactors.features.flows.advance import Advancer, as_task, failure_of
 from fogactors.features.flows.define import Flow, Plan, Planned
 from fogactors.features.flows.handle import FlowClient, FlowHandle
-from fogactors.features.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode, FlowState, StepStatus
+from fogactors.features.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode, FlowState, FlowWork, StepStatus
 from fogactors.features.flows.store import FlowStore
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.interception import Sending, sending
@@ -187,11 +187,11 @@ class Submission(Generic[R]):
         async with announcing(batch):
             is_first = not self._has_started
             self._has_started = True
-            is_added = await self._store(batch)
-            self._is_finished = not is_added
+            work = await self._store(batch)
+            self._is_finished = work is None
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
-        await advancer.advance(head.id)
+        await advancer.advance(head.id, taken=work)
 
     async def _renew(self) -> None:
         """Resend the last batch periodically, so that the flow does not appear abandoned during a long upload."""
@@ -201,8 +201,8 @@ class Submission(Generic[R]):
             with suppress(StoreError):
                 await FlowStore(self._advancer.store).add(self._head, self._last_batch, abandoned_s)
 
-    async def _store(self, batch: list[FlowNode]) -> bool:
-        """Call `FlowStore.add`, and retry while it is unknown whether the store has the batch.
+    async def _store(self, batch: list[FlowNode]) -> FlowWork | None:
+        """Call `FlowStore.add_and_take`, and retry while it is unknown whether the store has the batch.
 
         The caller cannot retry safely, because a new submission has a new ID. An outage that started before the
         submission causes no retries here, because creating the flow's ID requires the store and fails first.
@@ -213,7 +213,9 @@ class Submission(Generic[R]):
         is_in_doubt = False
         while True:
             try:
-                return await FlowStore(self._advancer.store).add(head, batch, timings.flow_abandoned_s)
+                return await self._advancer.flows.add_and_take(
+                    head, batch, timings.flow_abandoned_s, timings.flow_window, timings.flow_lease_s
+                )
             except StoreError as error:
                 is_rejected = isinstance(error, StoreFull) or not isinstance(error, StoreUnavailable)
                 if is_rejected and not is_in_doubt:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.store import Claim
+from fogactors.store.results import FollowUp
 from fogactors.tasks.client.idempotency import IdempotencyKeys, scoped_key
 from fogactors.tasks.executor.hooks import ExecutorHooks
 from fogactors.tasks.executor.outcomes import Outcome, Postponed, RetryLater, Returned
@@ -23,9 +24,6 @@ if TYPE_CHECKING:
 
 QUEUED_S: Final = 86_400.0
 """The time in seconds, in addition to `unique_s`, after which a queued unique task is presumed lost."""
-
-
-CONCURRENT_REQUESTS: Final = 8
 
 T = TypeVar("T")
 
@@ -47,14 +45,12 @@ class UniqueKeys(IdempotencyKeys):
     ) -> dict[str, T]:
         """Send a store request for each unique task, and return the replies by key."""
         unique = [(scoped_key(self._scope, task), task) for task in tasks if task.unique_until is not None]
+        results = await asyncio.gather(*starmap(request, unique), return_exceptions=True)
         replies: dict[str, T] = {}
-        for start in range(0, len(unique), CONCURRENT_REQUESTS):
-            batch = unique[start : start + CONCURRENT_REQUESTS]
-            results = await asyncio.gather(*starmap(request, batch), return_exceptions=True)
-            for (key, _), result in zip(batch, results, strict=True):
-                if isinstance(result, BaseException):
-                    raise result
-                replies[key] = result
+        for (key, _), result in zip(unique, results, strict=True):
+            if isinstance(result, BaseException):
+                raise result
+            replies[key] = result
         return replies
 
     async def _claim_unique(self, scoped: str, task: TaskMessage) -> Claim:
@@ -77,10 +73,13 @@ class UniqueKeys(IdempotencyKeys):
 class UniqueHooks(ExecutorHooks):
     """The hooks that keep a unique task's key locked until the task finishes or starts, depending on `unique_until`."""
 
+    settles = False
+
     def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
         return task.unique_until is not None
 
     async def start(self, held: HeldTask) -> Outcome | None:
+        held.follow_ups += (FollowUp("release_unique", held.task.id),)
         if held.task.unique_until != "started":
             return await self._renew(held.task, held.limit_s, has_started=True)
         # The key must be released first. Otherwise, a submission during this run would be dropped as a duplicate, even

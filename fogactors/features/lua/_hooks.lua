@@ -2,5 +2,6 @@
 
 --- @include flows/_hooks
 --- @include limits/unique/_hooks
+--- @include steps/_hooks
 --- @include payloads/_hooks
 --- @include actors/_hooks

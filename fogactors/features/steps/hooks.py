@@ -21,7 +21,7 @@ from fogactors.errors import (
     StoreUnreachable,
     TaskResultError,
 )
-from fogactors.features.steps.store import StepStore, steps_key
+from fogactors.features.steps.store import StepStore, expiry_follow_up, steps_key
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks import slot
 from fogactors.tasks.executor.admission import UNKNOWN_TASK
@@ -87,7 +87,15 @@ class StepHooks(ExecutorHooks):
         self._deadlines[held.task.id] = loop_time() + held.limit_s
 
     def finished(self, held: HeldTask) -> None:
-        self._deadlines.pop(held.task.id, None)
+        task_id = held.task.id
+        self._deadlines.pop(task_id, None)
+
+        def on_expired(has_holds: int | None) -> None:
+            if has_holds == 0:  # Otherwise, `forget` completes the work.
+                self._tasks_with_steps.discard(task_id)
+
+        if task_id in self._tasks_with_steps:
+            held.follow_ups += (expiry_follow_up(task_id, self._executor.config.result_ttl_s, on_expired),)
 
     def forget(self, held: HeldTask) -> None:
         self._pins.pop(held.task.id, None)

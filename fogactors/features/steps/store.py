@@ -7,14 +7,17 @@ dead letter skips the steps that have already finished. The field with the empty
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 from fogactors.errors import TaskResultError
 from fogactors.store.client import FeatureStore
 from fogactors.store.holds import HoldStore, holder_key
+from fogactors.store.results import FollowUp
 from fogactors.store.scripts import LuaScript
 from fogactors.wire.access import EXECUTORS, RedisGrants
 
+PREFIX: Final = "fog:steps:"
 TASK_SHARE: Final = 0.1
 """The share of the store's memory limit that the steps of one task may use."""
 
@@ -82,5 +85,10 @@ class StepStore(FeatureStore):
             await HoldStore(self.transport).release(task_id, ttl_s)
 
 
+def expiry_follow_up(task_id: str, ttl_s: float, on_reply: Callable[[int | None], None]) -> FollowUp:
+    """Return the follow-up that expires a task's steps. Its reply is 1 if `StepStore.expire` must release holds."""
+    return FollowUp("expire_steps", f"{math.ceil(ttl_s * 1000)} {task_id}", on_reply)
+
+
 def steps_key(task_id: str) -> str:
-    return f"fog:steps:{task_id}"
+    return PREFIX + task_id

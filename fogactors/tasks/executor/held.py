@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 from msgspec.structs import replace
 
 from fogactors.bus.base import Delivery
+from fogactors.store.results import FollowUp
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.state import Entry
 from fogactors.wire.messages import TaskMessage, TaskResult
@@ -45,6 +46,7 @@ class HeldTask(Entry, kw_only=True):
         interceptor: The attempt's middleware, if there is any.
         output: What the attempt has printed and logged, if anything.
         result: The result of a successful attempt, once it has been sent to the store.
+        follow_ups: The work that features add to the request that stores a success, if that is part of a batch.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.
@@ -67,6 +69,7 @@ class HeldTask(Entry, kw_only=True):
     interceptor: Interceptor | None = None
     output: Tail | None = None
     result: TaskResult | None = None
+    follow_ups: tuple[FollowUp, ...] = ()
     resumed: anyio.Event | None = None
     stuck_threads: int = 0
     is_in_history: bool = False

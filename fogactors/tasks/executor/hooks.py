@@ -66,7 +66,10 @@ class ExecutorHooks:
     prepares: ClassVar[bool] = True
     """If false, the task may skip preparation, and only `enter`, `stuck`, `finished` and `forget` are always called."""
     settles: ClassVar[bool] = True
-    """If false, a successful task may skip `settling` and `settled`, so that its result can be stored in a batch."""
+    """If false, a successful task may skip `settling` and `settled`, so that its result can be stored in a batch.
+
+    The batch runs the task's `follow_ups` instead.
+    """
     postpones: ClassVar[bool] = False
     """If true, `acquire` may postpone a task repeatedly, so the check for an existing result follows `acquire`."""
 

@@ -127,8 +127,9 @@ class Settler:
             for (held, _), result in zip(batch, results, strict=True)
             if held.needs_preparation or self._crashes.is_registered(held)
         ]
+        follow_ups = [(index, follow_up) for index, (held, _) in enumerate(batch) for follow_up in held.follow_ups]
         oldest, _ = batch[0]
-        unstored = await self._store.record_new(results, registered, oldest.task.result_channel)
+        unstored = await self._store.record_new(results, registered, oldest.task.result_channel, follow_ups)
 
         for index, (held, _) in enumerate(batch):
             if index not in unstored:

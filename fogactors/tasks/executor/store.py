@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeVar
 
 import anyio
@@ -18,7 +19,7 @@ from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.clock import Clock
 from fogactors.store.outage import ComponentOutage
-from fogactors.store.results import holder_of
+from fogactors.store.results import FollowUp, holder_of
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.events import ResultsDelayed
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -112,13 +113,15 @@ class GuardedStore:
         return await self._write(result, write)
 
     async def record_new(
-        self, results: Sequence[TaskResult], registered: Sequence[TaskResult], channel: str | None
+        self,
+        results: Sequence[TaskResult],
+        registered: Sequence[TaskResult],
+        channel: str | None,
+        follow_ups: Sequence[tuple[int, FollowUp]],
     ) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
-        ttl_s = self._result_ttl_s
-        unstored = await self._write(
-            results[0], lambda: self._store.record_new(results, registered=registered, ttl_s=ttl_s, channel=channel)
-        )
+        record = partial(self._store.record_new, results, registered=registered, channel=channel, follow_ups=follow_ups)
+        unstored = await self._write(results[0], partial(record, ttl_s=self._result_ttl_s))
         if unstored is None:
             return list(range(len(results)))
         return unstored

@@ -1,10 +1,10 @@
 -- The outbox of a flow's error handlers.
 
---- @include flows/_flow
 --- @import fogactors.features.flows.model: PAGE, PAGE_BYTES
 
 -- Returns a page of `HandlerRun`, and the time at which the first lease expires if the outbox is not empty.
-local function take_handlers(now, expires)
+local function take_handlers(flow, now, expires)
+  local handlers = flow .. ':handlers'
   local found, runs, size = redis.call('ZRANGE', handlers, 0, PAGE - 1, 'WITHSCORES'), {}, 0
   for i = 1, #found, 2 do
     local run, lease = found[i], tonumber(found[i + 1])

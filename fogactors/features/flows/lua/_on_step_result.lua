@@ -1,4 +1,4 @@
--- The function that advances a flow when one of its steps has finished.
+-- The functions that update a flow when the result of a step, or of the flow itself, is stored.
 
 --- @include flows/_advancing
 --- @import fogactors.features.flows.model: END
@@ -44,4 +44,26 @@ local function on_step_result(flow, id, node, result)
   redis.call('HDEL', flow, 'task:' .. number)
   if slot then return complete(flow, slot, number) end
   release(flow, number)
+end
+
+local function on_result(flow, id, number, result)
+  if tonumber(number) > (tonumber(redis.pcall('HGET', flow, 'steps')) or -1) then return end
+  if has(flow, 'result:' .. number) then return end
+  redis.call('ZADD', DUE, 'XX', 'LT', now_ms(), id)
+  if number == 0 then
+    redis.call('HSET', flow, 'result:0', result)
+    return fill(flow, END, 0)
+  end
+  local node = node_of(flow, number)
+  if is_part(flow, node) then on_step_result(flow, id, node, result) end
+end
+
+local function result_must_wait(flow, id, number, result)
+  -- The result for a corrupt flow is stored, and the flow fails when it is next advanced.
+  local is_intact, growth = pcall(function()
+    local bytes = growth_of(flow, number, result)
+    if bytes == 0 or not has(flow, 'task:' .. number) or has(flow, END) then return false end
+    return slot_of(node_of(flow, number), result) ~= END and bytes -- Finishing a flow frees its memory.
+  end)
+  return is_intact and growth and must_wait(flow, id, growth)
 end

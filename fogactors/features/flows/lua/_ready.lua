@@ -1,18 +1,19 @@
 -- Functions for a flow's ready steps, which are sorted into one range of scores for each queue.
 
---- @include flows/_flow
+--- @include flows/_reading
 --- @include flows/_windows
 --- @import fogactors.features.flows.model: PAGE
 
 local RANGE, DEFERRED = 2^36, 2^50 -- The width of a range of scores in `ready`, and the start of the last range.
 
-local function first_ready(low, high, count)
+local function first_ready(ready, low, high, count)
   return redis.call('ZRANGE', ready, low, high, 'BYSCORE', 'LIMIT', 0, count)
 end
 
 -- Moves the steps between two scores to the ranges of their queues. Returns true if more steps may remain.
-local function sort_ready(low, high)
-  local numbers, scores, arguments = first_ready(low, high, PAGE), {}, {}
+local function sort_ready(flow, low, high)
+  local ready = flow .. ':ready'
+  local numbers, scores, arguments = first_ready(ready, low, high, PAGE), {}, {}
   for _, number in ipairs(numbers) do
     local node = node_of(flow, number)
     local queue = 'queue:' .. (node.queue or '')
@@ -31,8 +32,8 @@ local function sort_ready(low, high)
 end
 
 -- Iterates over the queues that have ready steps. Yields the name and the lowest and highest scores of each.
-local function ready_queues()
-  local low = RANGE
+local function ready_queues(flow)
+  local ready, low = flow .. ':ready', RANGE
   return function()
     local first = redis.call('ZRANGE', ready, low, DEFERRED - 1, 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
     if not first[1] then return end

@@ -1,17 +1,17 @@
 -- Functions that return the state and the results of a flow.
 
---- @include flows/_flow
+--- @include flows/_reading
 --- @import fogactors.features.flows.model: END, PAGE, PAGE_BYTES
 
 -- Returns the data for a `FlowState`.
-local function read_state()
+local function read_state(flow, id)
   local state = redis.call('HMGET', flow, 'head', 'steps', 'unused', 'ended', END, 'generation:0')
   state[7], state[8] = has_failed(flow) and 1 or 0, redis.call('ZSCORE', DUE, id) and 0 or 1
   return state
 end
 
 -- Returns the fields of `ResultPage`, or false.
-local function read_results(node, start)
+local function read_results(flow, node, start)
   local number = tonumber(node) > 0 and redis.call('HGET', flow, node .. ':0') or node
   if tonumber(number) >= 0 then
     local result = redis.call('HGET', flow, 'result:' .. number)

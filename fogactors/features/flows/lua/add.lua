@@ -1,9 +1,11 @@
--- Stores a batch of a flow's nodes. Returns 0 if the flow has finished or no longer exists.
+-- Stores a batch of a flow's nodes. Returns 0 if the flow has finished or no longer exists. Otherwise, returns the
+-- reply of `take_work` if `window_size` is set, or else 1.
 
 --- @include flows/_flow
 --- @include flows/_adding
+--- @include flows/_taking
 --- @import fogactors.features.flows.model: END, STEP_BYTES
---- @args head, lease_ms:number, encoded_nodes, has_first_step:boolean
+--- @args head, lease_ms:number, encoded_nodes, has_first_step:boolean, window_size:number, step_lease_ms:number
 
 local nodes, now = cjson.decode(encoded_nodes), now_ms()
 if has(flow, END) and not is_resumable(flow, id) then return 0 end
@@ -23,4 +25,4 @@ redis.call('HSET', flow, 'head', head, 'lease', now + lease_ms)
 redis.call('ZADD', DUE, 'LT', now, id)
 local last = add_nodes(nodes)
 if last then redis.call('HSET', flow, 'steps', last) end
-return 1
+return window_size and take_work(flow, id, window_size, step_lease_ms) or 1

@@ -1,7 +1,8 @@
 -- Records that the broker has confirmed these steps.
 
---- @include flows/_flow
---- @args numbers:list
+--- @include budget/_core
+--- @keys flow
+--- @args id, numbers:list
 
 ignore_memory_limit()
-for _, number in ipairs(numbers) do redis.call('ZADD', taken, 'XX', 'inf', number) end
+for _, number in ipairs(numbers) do redis.call('ZADD', flow .. ':taken', 'XX', 'inf', number) end

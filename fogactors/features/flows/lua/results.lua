@@ -1,6 +1,7 @@
 -- Returns a page of the results of a node.
 
 --- @include flows/_state
---- @args node, first
+--- @keys flow
+--- @args id, node, first
 
-return read_results(node, first)
+return read_results(flow, node, first)

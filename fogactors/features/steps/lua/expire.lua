@@ -1,12 +1,7 @@
 -- Makes the steps of a finished task evictable. Returns 1 if the task holds any results.
 
---- @include steps/_size
---- @keys held_list
+--- @include steps/_expiring
+--- @keys steps, held_list
 --- @args ttl_ms
 
-if redis.call('HDEL', steps, '') == 1 then
-  refund()
-  index_results({steps}, size, ttl_ms)
-end
-redis.call('PEXPIRE', steps, ttl_ms)
-return redis.call('EXISTS', held_list)
+return expire_steps(steps, held_list, ttl_ms)

@@ -10,25 +10,51 @@ local RECENT, EVICTABLE = 'fog:budget:recent', 'fog:budget:evictable'
 local TOLERANCE = 1000 -- The maximum difference between a key's expiry time and that in its index entry.
 local KINDS = {'results', unpack(LIVE_KINDS)}
 
+local started_ms
+
+-- Returns the time of the script's first call. Redis does not expire keys during a script either.
 local function now_ms()
-  local time = redis.call('TIME')
-  return time[1] * 1000 + math.floor(time[2] / 1000)
+  if not started_ms then
+    local time = redis.call('TIME')
+    started_ms = time[1] * 1000 + math.floor(time[2] / 1000)
+  end
+  return started_ms
 end
 
 -- Redis applies its memory limit only to a script's first write, and always accepts a deletion. This no-op deletion
 -- therefore lets the rest of the script write to a full store.
-local function ignore_memory_limit() redis.call('HDEL', USAGE, '') end
+local is_limit_ignored = false
+local function ignore_memory_limit()
+  if not is_limit_ignored then redis.call('HDEL', USAGE, '') end
+  is_limit_ignored = true
+end
+
+-- Returns the time of the bucket for data that expires in `ttl`.
+local function bucket_time(ttl)
+  local width = 1000
+  ttl = tonumber(ttl)
+  while width * 128 < ttl do width = width * 2 end
+  return math.ceil((now_ms() + ttl) / width) * width
+end
 
 -- Adds `bytes`, which may be negative, to the usage of a kind. If `ttl` is given, the change is undone after that time.
 local function charge(kind, bytes, ttl)
   checked('HINCRBY', USAGE, kind, bytes)
   if not ttl then return end
-  local width = 1000
-  while width * 128 < tonumber(ttl) do width = width * 2 end
-  local due = math.ceil((now_ms() + ttl) / width) * width
+  local due = bucket_time(ttl)
   local bucket = kind .. ' ' .. due
   checked('HINCRBY', USAGE, bucket, bytes)
   redis.call('ZADD', BUCKETS, due, bucket)
+end
+
+-- Replaces an earlier charge with a new one. This is free if the data stays in the same bucket and keeps its size.
+local function recharge(kind, old_bytes, old_ttl, bytes, ttl)
+  if old_bytes > 0 and bytes > 0 and bucket_time(old_ttl) == bucket_time(ttl) then
+    if bytes ~= old_bytes then charge(kind, bytes - old_bytes, ttl) end
+    return
+  end
+  if old_bytes > 0 then charge(kind, 0 - old_bytes, old_ttl) end
+  if bytes > 0 then charge(kind, bytes, ttl) end
 end
 
 -- Sets the counted size of a key that has no expiry time. A size of 0 removes the key from the ledger.

@@ -5,7 +5,7 @@
 -- Returns the integer in a stored value, or nil. The limit leaves room for arithmetic without a loss of precision.
 local function integer(text)
   local number = type(text) == 'string' and string.find(text, '^%-?%d+$') and tonumber(text)
-  return number and math.abs(number) < 2^52 and number or nil
+  return number and number < 2^52 and number > -2^52 and number or nil
 end
 
 -- Reports an entry that the caller has removed from a key. A role that may not report damage skips the report.

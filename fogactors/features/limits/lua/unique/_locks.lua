@@ -15,11 +15,11 @@ end
 
 -- Deletes a key or, if a value is given, replaces it.
 local function rewrite(name, value, ttl)
-  local old, rest = redis.pcall('GET', name), redis.call('PTTL', name)
-  if type(old) == 'string' and rest > 0 then charge('idempotency_keys', 0 - #name - #old - KEY_BYTES, rest) end
-  if not value then return redis.call('DEL', name) end
-  redis.call('SET', name, value, 'PX', ttl)
-  charge('idempotency_keys', #name + #value + KEY_BYTES, ttl)
+  local old = redis.pcall('GET', name)
+  local rest = type(old) == 'string' and redis.call('PTTL', name) or 0
+  if value then redis.call('SET', name, value, 'PX', ttl) else redis.call('DEL', name) end
+  local old_bytes = rest > 0 and #name + #old + KEY_BYTES or 0
+  recharge('idempotency_keys', old_bytes, rest, value and #name + #value + KEY_BYTES or 0, ttl)
 end
 
 -- Returns the generation and the state of an encoded result, or nothing if it cannot be read.

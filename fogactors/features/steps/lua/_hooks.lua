@@ -1,0 +1,10 @@
+-- The follow-up that is equivalent to `steps/expire`.
+
+--- @import fogactors.features.steps.store: PREFIX
+--- @import fogactors.store.holds: HOLDER_PREFIX
+
+function follow_ups.expire_steps(argument)
+  --- @include steps/_expiring
+  local ttl_ms, id = string.match(argument, '^(%d+) (.*)$')
+  return expire_steps(PREFIX .. id, HOLDER_PREFIX .. id, ttl_ms)
+end
