@@ -11,6 +11,7 @@ from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.store.budget import Backpressure
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.util.clock import loop_time
+from fogactors.util.entropy import jittered
 from fogactors.util.latency import RoundTrip
 
 T = TypeVar("T")
@@ -45,7 +46,7 @@ class CircuitBreaker:
 
     Attributes:
         timeout_s: The timeout for each call, in seconds.
-        retry_s: The delay between a failure and the next trial call.
+        retry_s: The maximum delay between a failure and the next trial call. Jitter shortens it by up to half.
         on_change: Called with the error message when the breaker opens, and with an empty string when it closes.
         opens_on: The errors that count as failures. By default these include rejections, such as a missing permission.
         round_trip: The round-trip time to the store, which extends the timeout.
@@ -85,7 +86,7 @@ class CircuitBreaker:
             reply = await within(timeout_s, function(*args))
         except (StoreError, WireError, Backpressure) as error:
             if isinstance(error, self.opens_on) and not is_corrupt(error):
-                self._retry_at = loop_time() + self.retry_s
+                self._retry_at = loop_time() + jittered(self.retry_s)
                 self._set_error(str(error) or type(error).__name__)
             elif can_close:
                 self._set_error("")

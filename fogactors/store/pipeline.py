@@ -1,8 +1,8 @@
 """Automatic pipelining, which lets concurrent Redis requests share a round trip and a disk write.
 
-A request to an idle client is sent at once, together with those from the same iteration of the event loop. While a
+An idle client sends a request immediately, together with the others from the same iteration of the event loop. While a
 batch is in flight, requests are queued until it finishes, or for at most `LINGER_S`. Batches therefore grow with the
-load, and each request becomes cheaper. ioredis and rueidis pipeline in a similar way.
+load, and each request becomes cheaper. The Redis clients ioredis and rueidis pipeline requests in a similar way.
 
 A long queue shows that the store is slow, not that it is unavailable. If queued requests timed out, their callers would
 retry them, which adds load. Their timeouts therefore restart whenever another batch receives its replies.
@@ -32,6 +32,8 @@ BATCH_BYTES: Final = 64 * 1024
 """The maximum size of a batch, so that small requests do not wait for an upload. A larger request is sent alone."""
 MAX_WAIT_S: Final = 10.0
 """The maximum time in seconds that a request may be queued. This bounds the queue if callers do not await replies."""
+MAX_SILENCE_S: Final = 0.5
+"""The queueing time in seconds after which a request fails along with a batch, if no other batch received a reply."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,9 +42,9 @@ class Request:
 
     Attributes:
         size: The number of bytes that the request adds to its batch.
-        is_replicated: Whether replicas must confirm the request. Only requests that agree on this share a batch.
+        is_replicated: Whether replicas must confirm the request. All requests in a batch have the same value.
         script: The script that the command runs, if any.
-        reply: Receives the reply or an exception as its result. It is cancelled if the caller stops waiting.
+        reply: The future whose result is the reply or an exception. It is cancelled if the caller stops waiting.
     """
 
     command: str
@@ -53,6 +55,11 @@ class Request:
     reply: asyncio.Future[Any] = field(default_factory=asyncio.Future[Any])
     timeout: RequestTimeout | None = field(default_factory=current_timeout)
     queued_at: float = field(default_factory=loop_time)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the caller has stopped waiting, or has already received an error."""
+        return self.reply.done()
 
     def resolve(self, reply: object) -> None:
         if not self.reply.done():
@@ -65,7 +72,8 @@ class Pipeline:
     A batch continues even if its callers stop waiting, because interrupting it would close its connection.
 
     Args:
-        send: Sends a batch, and returns a reply or an exception for each request. It must apply a timeout.
+        send: Sends a batch, and returns a reply or an exception for each request. It must apply a timeout, and must
+            not send or retry a request that is abandoned, because that could undo the caller's next request.
     """
 
     def __init__(self, send: Callable[[list[Request]], Awaitable[list[Any]]]) -> None:
@@ -106,7 +114,7 @@ class Pipeline:
         self._senders.remove(sender)
         if sender.cancelled():
             self._is_sender_starting = False
-        elif self._queue:
+        if self._queue:  # At exit, `asyncio.run` cancels the senders, and other tasks then make their last requests.
             self._add_sender(0)
 
     async def _send_queue(self, delay_s: float) -> None:
@@ -128,7 +136,7 @@ class Pipeline:
             request = self._queue.popleft()
             if request.queued_at < overdue_at:
                 request.resolve(StoreOverloaded(f"the store is overloaded; the request waited for {MAX_WAIT_S:g} s"))
-            if request.reply.done():
+            if request.is_abandoned:
                 continue
             if batch and (size + request.size > BATCH_BYTES or request.is_replicated != batch[0].is_replicated):
                 skipped.append(request)
@@ -142,10 +150,10 @@ class Pipeline:
         sent_at = loop_time()
         try:
             replies = await self._send(batch)
-        except Exception as error:  # The callers raise it.
+        except Exception as error:  # Each caller raises this error in its own task.
             replies = [error] * len(batch)
-            if self._replied_at < sent_at:  # The store is unavailable, so the queued requests would fail too.
-                self._fail_queue(error)
+            if self._replied_at < sent_at:
+                self._fail_queue(error, queued_before=loop_time() - MAX_SILENCE_S)
         except asyncio.CancelledError:
             for request in batch:
                 request.resolve(StoreUnavailable("this client is closed"))
@@ -155,8 +163,8 @@ class Pipeline:
         for request, reply in zip(batch, replies, strict=True):
             request.resolve(reply)
 
-    def _fail_queue(self, error: Exception) -> None:
-        while self._queue:
+    def _fail_queue(self, error: Exception, queued_before: float = math.inf) -> None:
+        while self._queue and self._queue[0].queued_at < queued_before:
             self._queue.popleft().resolve(error)
 
     def _record_reply(self) -> None:

@@ -110,12 +110,21 @@ class NamedPool(ConnectionPool):
             self._attempts.release_on_behalf_of(attempt)
 
     async def _set_name(self, connection: Any) -> None:
+        # A busy server needs several turns for the handshake, and each of its replies shows that the server is alive.
+        _restart_timeout()
         sent_at = loop_time()
         await connection.send_command("CLIENT", "SETNAME", self._name)
         with suppress(ResponseError):
             await connection.read_response()
         # On a slow link, the first request may time out. This measurement extends the timeout of the next one.
         self._round_trip.record(sent_at, loop_time())
+        _restart_timeout()
+
+
+def _restart_timeout() -> None:
+    timeout = current_timeout()
+    if timeout is not None:
+        timeout.restart()
 
 
 class _TransferObserver:

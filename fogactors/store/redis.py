@@ -48,7 +48,7 @@ from fogactors.store.capabilities import (
     unsupported_reason,
 )
 from fogactors.store.clock import clock_of
-from fogactors.store.internals import NO_CLIENT_INFO
+from fogactors.store.internals import NO_CLIENT_INFO, POOL_ARGUMENTS
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.pipeline import BATCH_BYTES, Pipeline, Request
@@ -138,7 +138,7 @@ class RedisTransport(Transport):
 
     async def download(self, operation: str, key: str) -> bytes | None:
         request = self._encode(("GET", key), durable=False)
-        request.size = BATCH_BYTES  # Other requests must not wait for the reply.
+        request.size = BATCH_BYTES  # Send it alone, so that other requests do not wait for a large reply.
         return await self._request(operation, request)
 
     def _encode(self, command: Sequence[Argument], durable: bool) -> Request:
@@ -223,14 +223,14 @@ class RedisTransport(Transport):
 
         async def probe() -> Any:
             try:
-                replies = await self._send_commands(PROBES)
+                replies = await self._probe(PROBES)
             except (RedisError, OSError) as error:
                 await self._check_port(error)
                 raise
             check_replies(replies, runs_scripts=runs_scripts, is_discovered=is_discovered)
             # With Redis Sentinel, durable requests wait for a replica as soon as one exists.
             if required or (is_discovered and required is None):
-                check_replication(await self._send_commands(REPLICATION_PROBES))
+                check_replication(await self._probe(REPLICATION_PROBES))
             return replies[0]
 
         time = await self._request_alone(operation, "TIME", probe)
@@ -257,7 +257,7 @@ class RedisTransport(Transport):
             raise StoreUnsupported(reason) from None
 
     async def describe(self) -> dict[str, Any]:
-        replies = await self._request_alone("describe Redis", "INFO", partial(self._send_commands, DESCRIBE))
+        replies = await self._request_alone("describe Redis", "INFO", partial(self._probe, DESCRIBE))
         return fields_of(*replies)
 
     async def replication(self) -> Replication | None:
@@ -280,8 +280,7 @@ class RedisTransport(Transport):
         with self._watch(operation, command), _request_timeout(operation, self.round_trip.extend(CALL_TIMEOUT_S)):
             await self._follow_primary()
             sent_at = loop_time()
-            with _translate_errors(operation):
-                reply = await send()
+            reply = await send()
         if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
             self.round_trip.record(sent_at, loop_time())
         return reply
@@ -298,12 +297,13 @@ class RedisTransport(Transport):
             yield
 
     async def _send_batch(self, batch: list[Request]) -> list[Any]:
-        """Send a batch, and repeat the requests that were rejected because the server has changed."""
+        """Send a batch, and retry the requests that were rejected because of a failover or a missing script."""
         timeout_s = self.round_trip.extend(CALL_TIMEOUT_S)
         callers = [request.timeout for request in batch if request.timeout is not None]
         with RequestTimeout(timeout_s, callers=callers):
             await self._follow_primary()
-            replies = await self._execute(batch)
+            replies: dict[Request, Any] = dict.fromkeys(batch)
+            replies |= await self._execute(batch)
 
             if misdirected := _rejected(replies, REPLICA_ERRORS):  # The idle connections also use the former primary.
                 await self._client.connection_pool.disconnect(inuse_connections=False)
@@ -316,8 +316,28 @@ class RedisTransport(Transport):
         raise StoreUnreachable(f"Redis did not reply within {timeout_s:g} s")
 
     async def _execute(self, batch: list[Request], scripts: Sequence[LuaScript] = ()) -> dict[Request, Any]:
-        """Load scripts and run requests in one round trip. The reply to a failed request is its exception."""
+        """Run requests on a pooled connection, and retry once if the connection was lost.
+
+        The `Pipeline` class of redis-py is not used, because its retry would also repeat the abandoned requests.
+        """
         address = self._address
+        pool = self._client.connection_pool
+        connection = await pool.get_connection(*POOL_ARGUMENTS)
+        try:
+            with suppress(ConnectionError):
+                return await self._exchange(connection, address, batch, scripts)
+            await connection.connect()
+            return await self._exchange(connection, address, batch, scripts)
+        finally:
+            await pool.release(connection)
+
+    async def _exchange(
+        self, connection: Any, address: str, batch: list[Request], scripts: Sequence[LuaScript]
+    ) -> dict[Request, Any]:
+        """Load scripts and run requests in one round trip. The reply to a failed request is its exception."""
+        batch = [request for request in batch if not request.is_abandoned]
+        if not batch:
+            return {}
         required = self.min_replicas if batch[0].is_replicated else 0
         commands: list[Sequence[Argument]] = [("SCRIPT", "LOAD", script.source) for script in scripts]
         commands += ((request.command, *request.arguments) for request in batch)
@@ -328,25 +348,38 @@ class RedisTransport(Transport):
             commands += [("PUBLISH", REPLICATION_CHANNEL, ""), ("WAIT", required, round(REPLICA_TIMEOUT_S * 1000))]
 
         sent_at = loop_time()
-        replies = await self._send_commands(commands)
+        replies = await self._send_commands(connection, commands)
         self.round_trip.record(sent_at, loop_time())
 
-        loaded = replies[: len(scripts)]
-        for reply in loaded:
+        for reply in replies[: len(scripts)]:
             if isinstance(reply, ResponseError):
                 return dict.fromkeys(batch, reply)
         outcomes = dict(zip(batch, replies[len(scripts) :], strict=False))
-        if required and (error := await self._replication_error(address, required, *replies[-2:])):
+        if required and (error := await self._replication_error(connection, address, required, *replies[-2:])):
             outcomes |= {request: error for request, reply in outcomes.items() if not isinstance(reply, Exception)}
         return outcomes
 
-    async def _send_commands(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
-        """Send commands in one round trip. The reply to a failed command is its exception."""
-        pipeline = self._client.pipeline(transaction=False)
-        for command in commands:
-            pipeline.execute_command(*command)
-        # If redis-py raised an error, it would add the command's arguments to the message.
-        return await pipeline.execute(raise_on_error=False)
+    async def _send_commands(self, connection: Any, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        """Write commands at once, and then read their replies. The reply to a failed command is its exception."""
+        replies: list[Any] = []
+        try:
+            await connection.send_packed_command(connection.pack_commands(commands))
+            for command in commands:
+                try:
+                    replies.append(await self._client.parse_response(connection, command[0]))
+                except ResponseError as error:
+                    replies.append(error)
+        except BaseException:
+            await connection.disconnect(nowait=True)  # The next batch must not receive the remaining replies.
+            raise
+        return replies
+
+    async def _probe(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        """Send commands in one round trip, outside any batch. The reply to a failed command is its exception."""
+        async with self._client.pipeline(transaction=False) as pipeline:
+            for command in commands:
+                pipeline.execute_command(*command)
+            return await pipeline.execute(raise_on_error=False)
 
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
@@ -369,9 +402,12 @@ class RedisTransport(Transport):
         if client is not self._client:
             raise StoreUnavailable("listen: Redis Sentinel has promoted another primary")
 
-    async def _replication_error(self, address: str, required: int, published: Any, confirmed: Any) -> Exception | None:
+    async def _replication_error(
+        self, connection: Any, address: str, required: int, published: Any, confirmed: Any
+    ) -> Exception | None:
         """Return an error unless the replicas have everything that a batch wrote or read on the server at `address`."""
         if "WAIT cannot be used with replica" in str(confirmed):
+            await connection.disconnect(nowait=True)
             await self._client_at(address).connection_pool.disconnect(inuse_connections=False)
         for reply in (published, confirmed):
             if isinstance(reply, ResponseError):

@@ -8,7 +8,7 @@ them. Upload progress cannot be observed, because Redis replies only after the l
 long before they deliver it. An upload is therefore given extra time in proportion to its size.
 
 Time during which the client's own event loop is blocked or suspended does not count, because the client can neither
-send the request nor read the reply then.
+send the request nor read the reply during that time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CHECKS: Final = 4
 MIN_LAG_S: Final = 0.05
 """The lag in seconds above which the event loop counts as blocked."""
 MAX_LAG_S: Final = 30.0
-"""The total lag in seconds after which a timeout expires even if the event loop is still being blocked."""
+"""The total lag in seconds after which a timeout expires even if the event loop is still blocked."""
 
 _innermost: Final[ContextVar[RequestTimeout | None]] = ContextVar("fogactors store timeout", default=None)
 
@@ -41,7 +41,7 @@ class RequestTimeout:
     """A context manager like `anyio.move_on_after`, whose deadline moves while a store request makes progress.
 
     Args:
-        seconds: The time for which the store may be silent.
+        seconds: The maximum time without progress, in seconds.
         callers: The timeouts of other tasks that are waiting for the request. They restart with this timeout.
     """
 
@@ -87,7 +87,7 @@ class RequestTimeout:
         self._timer = self._loop.call_at(due, self._check, due)
 
     def _check(self, due: float) -> None:
-        """Cancel the block at the deadline. A late timer shows that the event loop was busy, and moves the deadline."""
+        """Cancel the scope at the deadline. Extend the deadline if a late timer shows a blocked event loop."""
         lag_s = self._loop.time() - due
         if lag_s > MIN_LAG_S and self._lag_s < MAX_LAG_S:
             self._lag_s += lag_s

@@ -29,6 +29,11 @@ def new_rng() -> Random:
     return Random(_source.getrandbits(64))  # noqa: S311 - not used for secrets
 
 
+def jittered(delay_s: float) -> float:
+    """Return a random delay between `delay_s / 2` and `delay_s`, so that clients do not retry at the same time."""
+    return _source.uniform(delay_s / 2, delay_s)
+
+
 @contextmanager
 def random_source(source: Random) -> Generator[None]:
     """Generate all IDs and seeds from `source` within the `with` block. This affects all threads."""

@@ -19,17 +19,18 @@ class RoundTrip:
 
     Attributes:
         seconds: The estimate, or 0 before the first sample.
+        sampled_at: The event loop time of the latest sample.
     """
 
     def __init__(self) -> None:
         self.seconds = 0.0
         self._samples: deque[float] = deque(maxlen=SAMPLES)
-        self._sampled_at = -math.inf
+        self.sampled_at = -math.inf
 
     def record(self, sent_at: float, now: float) -> None:
         """Record a reply. Overlapping requests count once, so that a single stall cannot replace all samples."""
-        if sent_at >= self._sampled_at:
-            self._sampled_at = now
+        if sent_at >= self.sampled_at:
+            self.sampled_at = now
             self._samples.append(now - sent_at)
             self.seconds = min(self._samples)
 

@@ -19,8 +19,8 @@ from fogactors.features.flows.reports import report, unfinished
 from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import within
+from fogactors.store.pipeline import CONNECTIONS
 from fogactors.store.pool import NamedPool
-from fogactors.store.redis import CONNECTIONS
 from fogactors.util.latency import SAMPLES, RoundTrip
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.services import RedisServer

@@ -8,10 +8,11 @@ import anyio
 import pytest
 
 from fogactors.errors import StoreOverloaded, StoreUnavailable
+from fogactors.store import pipeline
 from fogactors.store.breaker import within
 from fogactors.store.outage import OutageMonitor, StoreOutageStarted, monitor_of
-from fogactors.store.queue import MAX_WAIT_S
-from fogactors.store.redis import CONNECTIONS, RedisTransport
+from fogactors.store.pipeline import CONNECTIONS, MAX_WAIT_S
+from fogactors.store.redis import RedisTransport
 from fogactors.testing import run_virtual
 
 REPLY_S = 0.4
@@ -19,19 +20,26 @@ CAPACITY_PER_S = CONNECTIONS / REPLY_S
 
 
 class SlowRedis:
-    """A replacement for the redis-py client, which closes a connection whenever its request is interrupted."""
+    """A replacement for the connections to Redis, on a virtual clock. Each round trip takes `REPLY_S`."""
 
     def __init__(self):
         self.requests = 0
         self.replies = 0
         self.stops_at = math.inf
 
-    async def execute_command(self, *_):
+    async def execute(self, batch):
         self.requests += 1
         await anyio.sleep(REPLY_S)
         if anyio.current_time() >= self.stops_at:
             await anyio.sleep_forever()
         self.replies += 1
+        return dict.fromkeys(batch)
+
+
+@pytest.fixture(autouse=True)
+def single_requests(monkeypatch):
+    """Disable batching, so that a small burst exceeds the client's capacity."""
+    monkeypatch.setattr(pipeline, "BATCH_REQUESTS", 1)
 
 
 @pytest.fixture
@@ -46,7 +54,7 @@ def outages(monkeypatch) -> list[object]:
 def connect() -> tuple[RedisTransport, SlowRedis]:
     transport = RedisTransport("redis://overloaded", "test")
     server = SlowRedis()
-    transport._client = server
+    transport._execute = server.execute
     return transport, server
 
 
@@ -110,6 +118,20 @@ def test_abandoned_request_is_not_an_outage_while_replies_arrive(outages):
             await transport.command("ping", "PING")
             pytest.fail("the request has overtaken the burst")
         await burst
+
+    run_virtual(scenario)
+    assert outages == []
+
+
+def test_timeout_does_not_count_a_blocked_event_loop(outages):
+    async def scenario():
+        transport, _ = connect()
+
+        async def send_after_stall():
+            asyncio.get_running_loop().clock.elapsed_s += 5  # No callback runs during this time.
+            await transport.command("ping", "PING")
+
+        await within(1.0, send_after_stall())
 
     run_virtual(scenario)
     assert outages == []

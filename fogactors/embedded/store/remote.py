@@ -7,6 +7,7 @@ import math
 import socket
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
+from contextvars import Context
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, cast
@@ -35,6 +36,10 @@ from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
 
 REPLY_TIMEOUT_S: Final = 5.0
+PING_S: Final = 0.25
+"""The minimum interval in seconds at which a client pings a server that has not replied to a durable request."""
+MAX_DISK_WAIT_S: Final = 10.0
+"""The time in seconds for which replies to later requests restart the timeout of a request that awaits the disk."""
 _RECEIVE_BYTES: Final = 65_536
 
 
@@ -129,6 +134,7 @@ class _Pending:
     future: asyncio.Future[StoreReply]
     timer: asyncio.TimerHandle
     timeout: RequestTimeout | None
+    sent_at: float
 
 
 class _StoreClientProtocol(asyncio.Protocol):
@@ -147,6 +153,9 @@ class _StoreClientProtocol(asyncio.Protocol):
         self._restart_at = 0.0
         self._restart_after = math.inf
         """The lowest ID that has received a reply since the timeouts were last restarted."""
+        self._replied_at = -math.inf
+        self._ping_timer: asyncio.TimerHandle | None = None
+        self._ping: asyncio.Future[StoreReply] | None = None
         self._uploads: dict[int, float] = {}
         """The upload time allowed for each large pending request, by ID. It also extends later requests' timeouts."""
 
@@ -157,7 +166,25 @@ class _StoreClientProtocol(asyncio.Protocol):
         data = frame(request)
         if len(data) > MAX_REQUEST_BYTES:
             raise MessageTooLarge(f"the store request is {len(data)} bytes, over the limit of {MAX_REQUEST_BYTES}")
+        if durable and self._ping_timer is None:
+            self._schedule_ping()
         return self.send(request.id, data)
+
+    def _schedule_ping(self) -> None:
+        self._ping_timer = self._loop.call_later(PING_S, self._ping_if_silent, context=Context())
+
+    def _ping_if_silent(self) -> None:
+        """Check that the server is alive. Unlike a durable request, a ping does not wait for the disk."""
+        self._ping_timer = None
+        oldest = next(iter(self._pending.values()), None)
+        if oldest is None:
+            return
+        silent_s = self._loop.time() - max(oldest.sent_at, self._replied_at)
+        if silent_s >= PING_S / 2 + min(2 * self._round_trip.seconds, REPLY_TIMEOUT_S / 2) and (
+            self._ping is None or self._ping.done()
+        ):
+            self._ping = self.request([[b"PING"]], durable=False)
+        self._schedule_ping()
 
     def update_subscriptions(self) -> asyncio.Future[StoreReply]:
         channels = [channel for inbox in self.inboxes for channel in inbox.channels]
@@ -172,7 +199,7 @@ class _StoreClientProtocol(asyncio.Protocol):
             self._uploads[request_id] = upload_s(len(data), self._round_trip.seconds)
         delay_s = sum(self._uploads.values())
         timeout = current_timeout()
-        self._pending[request_id] = _Pending(future, self._start_timer(delay_s), timeout)
+        self._pending[request_id] = _Pending(future, self._start_timer(delay_s), timeout, self._loop.time())
         if timeout and delay_s:
             timeout.restart(delay_s)
         if not self._transport.is_closing():
@@ -182,21 +209,24 @@ class _StoreClientProtocol(asyncio.Protocol):
     def _start_timer(self, delay_s: float) -> asyncio.TimerHandle:
         # The timer keeps running if the caller is cancelled, so that a dead connection is replaced even if all callers
         # use shorter timeouts.
-        return self._loop.call_later(delay_s + REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
+        timeout_s = self._round_trip.extend(REPLY_TIMEOUT_S)
+        return self._loop.call_later(delay_s + timeout_s, self.abort, f"no reply within {timeout_s:g} s")
 
     def _record_progress(self, request_id: int) -> None:
-        """Restart the timeouts of the requests that were sent after the given one.
+        """Restart the timeouts of the pending requests, because the given one has made progress.
 
-        The timeouts of earlier requests keep running, because those requests may be waiting for a stalled disk.
+        Earlier requests are waiting for the disk, which may have stalled. Their timeouts therefore restart only until
+        `MAX_DISK_WAIT_S` after they were sent.
         """
         self._restart_after = min(self._restart_after, request_id)
         now = self._loop.time()
+        self._replied_at = now
         if now < self._restart_at:
             return
 
         delay_s = sum(self._uploads.values())
         for pending_id, pending in self._pending.items():
-            if pending_id > self._restart_after:
+            if pending_id > self._restart_after or now < pending.sent_at + MAX_DISK_WAIT_S:
                 pending.timer.cancel()
                 pending.timer = self._start_timer(delay_s)
                 if pending.timeout:

@@ -46,7 +46,7 @@ class HeldTask(Entry, kw_only=True):
         interceptor: The attempt's middleware, if there is any.
         output: What the attempt has printed and logged, if anything.
         result: The result of a successful attempt, once it has been sent to the store.
-        follow_ups: The work that features add to the request that stores a success, if that is part of a batch.
+        follow_ups: The follow-ups that features have added. They run if a successful result is stored in a batch.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.

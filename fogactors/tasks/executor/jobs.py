@@ -71,7 +71,7 @@ class Jobs:
         self._idle: asyncio.Event | None = None
         self.is_closed = False
 
-    def start(self, work: Coroutine[Any, Any, object], name: str | None = None) -> Job:
+    def start(self, work: Coroutine[Any, Any, None], name: str | None = None) -> Job:
         """Start a job that runs a coroutine, in a later iteration of the event loop.
 
         The loop's task factory is bypassed. With `asyncio.eager_task_factory`, the job would run inside this call,

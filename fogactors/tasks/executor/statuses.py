@@ -24,6 +24,7 @@ from fogactors.store.statuses import StatusUpdate
 from fogactors.tasks.executor.inspection import Inspector
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.util.clock import loop_time
+from fogactors.util.entropy import jittered
 from fogactors.util.timings import Timings
 from fogactors.wire.codec import encode
 
@@ -64,7 +65,7 @@ class StatusWriter:
             except (StoreError, WireError):
                 # The stored statuses are now unknown, so write them all again. Obsolete statuses will expire.
                 self._renew_at = -math.inf
-                await anyio.sleep(self._timings.retry_s)
+                await anyio.sleep(jittered(self._timings.retry_s))
             # Keep the versions of removed statuses until after the write, so that `close` can repeat the removal if the
             # write is interrupted.
             self._versions = {task_id: self._versions[task_id] for task_id in statuses}

@@ -9,6 +9,7 @@ import pytest
 
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.server import serve as serve_broker
+from fogactors.embedded.store import remote
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.protocol import HEADER, MAX_REQUEST_BYTES, StoreRequest, frame
 from fogactors.embedded.store.server import MAX_UNREAD_BYTES, serve
@@ -133,7 +134,16 @@ async def test_queued_requests_do_not_time_out_while_replies_arrive():
         await asyncio.gather(*(within(3.0, store.transport.command("write", "SET", "k", "v")) for _ in range(100)))
 
 
-async def test_replies_to_later_requests_do_not_extend_a_timeout():
+@pytest.mark.system
+async def test_slow_disk_is_not_a_timeout_while_the_server_responds():
+    async with serving(SlowDisk(delay_s=4)) as (_, port), client(port) as store:
+        await store.open()
+        assert await within(2.0, store.transport.command("write", "SET", "k", "v")) == b"OK"
+
+
+async def test_stalled_disk_times_out_even_if_later_requests_succeed(monkeypatch):
+    monkeypatch.setattr(remote, "MAX_DISK_WAIT_S", 0.1)
+
     async def poll():
         while True:
             await store.read_clock()

@@ -123,7 +123,7 @@ async def test_retry_rate_does_not_grow_with_the_number_of_waiting_steps(monkeyp
         await eventually(lambda: len(set(reads)) == count, "the first reads")
         reads.clear()
         await asyncio.sleep(10 * hooks.RETRY_S)
-        assert len(reads) <= 11 * hooks.CONCURRENT_RETRIES
+        assert len(reads) <= 21 * hooks.CONCURRENT_RETRIES  # Jitter shortens each delay by up to half.
         assert len(set(reads)) == count
         monkeypatch.undo()
         assert await shop.results(handles, timeout=60) == [7] * count
