@@ -78,7 +78,7 @@ class ResultsReady(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class FollowUp(Struct, frozen=True):
-    """A feature's work that runs in the script that stores a batch of results, which saves a request for each task.
+    """A call to a feature's Lua function from the script that stores a batch of results. It saves a request per task.
 
     It runs after the whole batch, and only if its task's result was stored. Of several follow-ups in a batch that have
     the same name and argument, only the first runs.
@@ -150,7 +150,8 @@ class ResultOperations(Operations):
         """Store several results in one request.
 
         Each channel receives a single notification that lists the tokens of its finished tasks.
-        To stay cheap, this method releases the key of a unique task only if a follow-up requests that.
+
+        To save CPU time, this method releases the key of a unique task only if the task has a follow-up for that.
 
         Args:
             results: The results to store. They must all have the same `result_ttl`.
@@ -201,7 +202,7 @@ class ResultOperations(Operations):
             raise Backpressure
         others, follow_up_replies = reply
         for position, follow_up_reply in follow_up_replies:
-            _, follow_up = follow_ups[position - 1]
+            _, follow_up = follow_ups[int(position) - 1]
             follow_up.on_reply(follow_up_reply)
         return [position - 1 for position in others]
 

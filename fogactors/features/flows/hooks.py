@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.features.flows.advance import Advancer
-from fogactors.features.flows.model import ResultPage, WindowTurn
+from fogactors.features.flows.model import FlowWork, ResultPage, WindowTurn
 from fogactors.features.flows.results import current_results, fetch_payloads, paged_type, read_items, read_value
 from fogactors.features.flows.returned import Replacer
 from fogactors.features.flows.store import FlowStore, decode_work, take_follow_up
@@ -43,6 +43,7 @@ from fogactors.tasks.payloads.values import decode_value
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Outline, TaskDef
 from fogactors.tasks.times import longest_s
+from fogactors.util.entropy import jittered
 from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import amend, encode
 from fogactors.wire.ids import FLOW, flow_of, is_replay, node_of
@@ -182,7 +183,7 @@ class FlowHooks(ExecutorHooks):
         self._finished_cache.pop(task_id, None)
 
     def finished(self, held: HeldTask) -> None:
-        """Let the script that stores a step's result also take the next steps."""
+        """Add a follow-up, so that the script that stores a step's result also takes the next steps."""
         flow_id = flow_of(held.task)
         if flow_id is not None:
             on_taken = partial(self._on_taken, held.task, flow_id)
@@ -193,11 +194,14 @@ class FlowHooks(ExecutorHooks):
         if reply is not None:
             with suppress(WireError):
                 work = decode_work(flow_id, reply)
-        if work is None:  # The separate request reports the error, if there is one.
+        if work is None:  # Fall back to a separate request, which reports any error.
             self._advance_after(task)
         else:
-            is_cancelled = self._executor.is_cancelled(flow_id)
-            self._jobs.start(self._advancer.advance(flow_id, taken=work, is_cancelled=is_cancelled, has_step=True))
+            self._jobs.start(self._perform(flow_id, work))
+
+    async def _perform(self, flow_id: str, work: FlowWork) -> None:
+        is_cancelled = self._executor.is_cancelled(flow_id)
+        await self._advancer.advance(flow_id, taken=work, is_cancelled=is_cancelled, has_step=True)
 
     def settled(self, held: HeldTask, outcome: Outcome) -> None:
         if not isinstance(outcome, Returned):
@@ -330,7 +334,7 @@ class FlowHooks(ExecutorHooks):
             while True:
                 with suppress(StoreUnavailable):
                     return await self._flows.results(flow_id, node, start)
-                await anyio.sleep(self._advancer.timings.retry_s)
+                await anyio.sleep(jittered(self._advancer.timings.retry_s))
 
         payloads = self._executor.payloads
         async for item in read_items(read, gather, payloads):

@@ -32,7 +32,7 @@ from fogactors.tasks.interception import relayed, submit_in_worker
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.util.clock import loop_time, utc_now
-from fogactors.util.entropy import random_hex
+from fogactors.util.entropy import jittered, random_hex
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import TaskMessage
@@ -132,7 +132,7 @@ class Replacer:
 
         async def retry() -> Replacement:
             while loop_time() < deadline:
-                await anyio.sleep(self.components.timings.retry_s)
+                await anyio.sleep(jittered(self.components.timings.retry_s))
                 reply = await attempt()
                 if reply != "wait":
                     return reply

@@ -24,8 +24,8 @@ and advance the flow in the same atomic operation that stores the result, regard
   cancellation during a store outage.
 
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. To save a
-request, the scripts that add nodes and that store a batch of results can also take the steps. The flow keeps
-a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
+request, the scripts that add nodes or store a batch of results can also take the steps. The flow keeps a copy of each
+result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
 
 `take` returns only the steps that fit in the window of their queue (see `windows`). To find them, it
 sorts `ready` into ranges of scores: new entries, then one range for each queue, and then the steps that `defer` has

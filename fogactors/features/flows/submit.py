@@ -26,6 +26,7 @@ from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.values import shrink
 from fogactors.util.clock import loop_time, monotonic
+from fogactors.util.entropy import jittered
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
@@ -226,7 +227,7 @@ class Submission(Generic[R]):
                         f"check its status or cancel it before you submit it again ({error})"
                     ) from error
             is_in_doubt = True
-            await anyio.sleep(timings.retry_s)
+            await anyio.sleep(jittered(timings.retry_s))
 
     async def abort(self, error: BaseException) -> None:
         """Mark the flow as failed.

@@ -36,6 +36,7 @@ from fogactors.tasks.process.relay import current_steps
 from fogactors.tasks.task import TaskDef
 from fogactors.util.bridge import LoopCall
 from fogactors.util.clock import loop_time
+from fogactors.util.entropy import jittered
 from fogactors.wire.ids import GENERATED
 from fogactors.wire.messages import TaskMessage
 
@@ -91,7 +92,7 @@ class StepHooks(ExecutorHooks):
         self._deadlines.pop(task_id, None)
 
         def on_expired(has_holds: int | None) -> None:
-            if has_holds == 0:  # Otherwise, `forget` completes the work.
+            if has_holds == 0:  # Otherwise, `forget` expires the steps and releases their holds.
                 self._tasks_with_steps.discard(task_id)
 
         if task_id in self._tasks_with_steps:
@@ -212,7 +213,7 @@ class StepHooks(ExecutorHooks):
                             raise
                         except StoreUnavailable as error:
                             reason = str(error)
-                        await anyio.sleep(RETRY_S)
+                        await anyio.sleep(jittered(RETRY_S))
         finally:
             self._waiting_steps -= 1
         raise StepStoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")

@@ -61,6 +61,8 @@ SLOW_UPLOAD_S: Final = 1.0
 class Downloads(ExecutorHooks):
     """The hooks that download a task's payloads while it holds no capacity, and keep them until it is settled."""
 
+    settles = False
+
     def __init__(self, executor: ExecutorContext) -> None:
         super().__init__(executor)
         self._payloads = executor.payloads

@@ -399,8 +399,8 @@ async def test_flow_fails_when_submitter_stops_midway():
 
 
 def lose_replies(monkeypatch, errors) -> list[str]:
-    """Make `FlowStore.add` raise each of `errors` after it has taken effect. Return the flow ID of each call."""
-    add, errors, flow_ids = FlowStore.add, iter(errors), []
+    """Make `add_and_take` raise each of `errors` after it has taken effect. Return the flow ID of each call."""
+    add, errors, flow_ids = FlowStore.add_and_take, iter(errors), []
 
     async def add_and_fail(self, head, *args):
         flow_ids.append(head.id)
@@ -409,8 +409,14 @@ def lose_replies(monkeypatch, errors) -> list[str]:
             raise error
         return reply
 
-    monkeypatch.setattr(FlowStore, "add", add_and_fail)
+    monkeypatch.setattr(FlowStore, "add_and_take", add_and_fail)
     return flow_ids
+
+
+async def test_chain_needs_no_separate_request_to_take_its_steps(monkeypatch):
+    monkeypatch.delattr(FlowStore, "take")
+    async with shop.testing(roles=("tier-executor",)):
+        assert await (await chain(times.call(1), times, times).submit()).result(30)
 
 
 async def test_unconfirmed_flow_is_retried_with_the_same_id(monkeypatch):

@@ -21,7 +21,7 @@ from fogactors.features.flows.model import (
     ReadyStep,
     ResultPage,
 )
-from fogactors.features.flows.store import FlowStore
+from fogactors.features.flows.store import FlowStore, decode_work, take_follow_up
 from fogactors.store import Store
 from fogactors.wire.messages import TaskResult
 
@@ -347,3 +347,39 @@ async def test_journal_keeps_flow_until_it_expires(tmp_path):
         assert await FlowStore(restored(journal)).state(ID) is None
     async with Journal.open(tmp_path) as journal:
         assert [kind for kind in journal.entries if "fog:flow" in kind] == []
+
+
+def recording(*results: TaskResult, flow_ids=(ID,)) -> tuple[dict, list]:
+    """Return the arguments for `record_new` that take the next steps, and the list that receives the replies."""
+    replies = []
+    follow_ups = [(index, take_follow_up(flow_id, 10, 60, replies.append)) for index, flow_id in enumerate(flow_ids)]
+    return {"results": results, "follow_ups": follow_ups}, replies
+
+
+async def test_adding_a_flow_also_takes_its_first_steps(store):
+    work = await FlowStore(store).add_and_take(HEAD, joined(), 60, 10, 60)
+    assert [each.number for each in work.steps] == [1, 2]
+    assert (await FlowStore(store).take(ID, 10, 60)).steps == ()
+
+
+async def test_batch_of_results_takes_the_next_steps_once(store):
+    await FlowStore(store).add_and_take(HEAD, joined(), 60, 10, 60)
+    arguments, replies = recording(result(1), result(2), flow_ids=(ID, ID))
+    assert await store.record_new(**arguments) == []
+    [reply] = replies
+    assert [each.number for each in decode_work(ID, reply).steps] == [3]
+
+
+async def test_duplicate_result_takes_no_steps(store):
+    await FlowStore(store).add_and_take(HEAD, joined(1), 60, 10, 60)
+    await store.record(result(1))
+    arguments, replies = recording(result(1))
+    assert (await store.record_new(**arguments), replies) == ([0], [])
+
+
+async def test_corrupt_flow_does_not_affect_other_results_in_its_batch(store):
+    await FlowStore(store).add_and_take(HEAD, joined(), 60, 10, 60)
+    await store.transport.command("corrupt", "HSET", f"fog:flow:{ID}", "node:1", "{")
+    plain = TaskResult(task_id="b-1", name="t", state="succeeded", finished=AT)
+    assert await store.record_new([result(1), plain]) == [0]
+    assert await store.result("b-1") == plain

@@ -36,7 +36,7 @@ end
 
 local taken_bytes = 0
 
--- Does the same as `flows/take`, unless the reply already has a page of steps from other flows.
+-- Takes steps like `flows/take`, unless the reply already contains a page of steps from other flows.
 function follow_ups.take_steps(argument)
   if taken_bytes >= PAGE_BYTES then return end
   local window_size, lease_ms, id = string.match(argument, '^(%d+) (%d+) (.*)$')

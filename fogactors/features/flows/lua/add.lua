@@ -1,5 +1,5 @@
 -- Stores a batch of a flow's nodes. Returns 0 if the flow has finished or no longer exists. Otherwise, returns the
--- reply of `take_work` if `window_size` is set, or else 1.
+-- reply of `take_work` if `window_size` is set, and 1 if it is not.
 
 --- @include flows/_flow
 --- @include flows/_adding

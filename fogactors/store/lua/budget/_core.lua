@@ -12,7 +12,8 @@ local KINDS = {'results', unpack(LIVE_KINDS)}
 
 local started_ms
 
--- Returns the time of the script's first call. Redis does not expire keys during a script either.
+-- Returns the time at which the script first called this function. Redis also uses a fixed time to expire keys during
+-- a script.
 local function now_ms()
   if not started_ms then
     local time = redis.call('TIME')
@@ -47,7 +48,7 @@ local function charge(kind, bytes, ttl)
   redis.call('ZADD', BUCKETS, due, bucket)
 end
 
--- Replaces an earlier charge with a new one. This is free if the data stays in the same bucket and keeps its size.
+-- Replaces an earlier charge with a new one. Nothing is written if the data keeps its bucket and its size.
 local function recharge(kind, old_bytes, old_ttl, bytes, ttl)
   if old_bytes > 0 and bytes > 0 and bucket_time(old_ttl) == bucket_time(ttl) then
     if bytes ~= old_bytes then charge(kind, bytes - old_bytes, ttl) end

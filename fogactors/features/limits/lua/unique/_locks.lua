@@ -13,14 +13,26 @@ local function holder_of(name)
   if type(claim) == 'string' then return string.match(claim, '^[pc]:(.+)$') end
 end
 
--- Deletes a key or, if a value is given, replaces it.
-local function rewrite(name, value, ttl)
-  local old = redis.pcall('GET', name)
-  local rest = type(old) == 'string' and redis.call('PTTL', name) or 0
-  if value then redis.call('SET', name, value, 'PX', ttl) else redis.call('DEL', name) end
-  local old_bytes = rest > 0 and #name + #old + KEY_BYTES or 0
-  recharge('idempotency_keys', old_bytes, rest, value and #name + #value + KEY_BYTES or 0, ttl)
+-- Sets the keys in `names` to `values`, or deletes them if `values` is nil. The keys must have the same expiry time.
+local function rewrite(names, values, ttl)
+  local old_bytes, old_ttl, bytes = 0, nil, 0
+  for i, name in ipairs(names) do
+    local old = redis.pcall('GET', name)
+    if type(old) == 'string' then
+      old_bytes, old_ttl = old_bytes + #name + #old + KEY_BYTES, old_ttl or redis.call('PTTL', name)
+    end
+    if values then
+      redis.call('SET', name, values[i], 'PX', ttl)
+      bytes = bytes + #name + #values[i] + KEY_BYTES
+    elseif old then
+      redis.call('DEL', name)
+    end
+  end
+  recharge('idempotency_keys', (old_ttl or 0) > 0 and old_bytes or 0, old_ttl, bytes, ttl)
 end
+
+-- Deletes a task's entry, and the lock unless another task holds it.
+local function unlock(lock, task, id) rewrite({task, holder_of(lock) == id and lock or nil}) end
 
 -- Returns the generation and the state of an encoded result, or nothing if it cannot be read.
 local function outcome_of(body)
@@ -43,7 +55,6 @@ local function unique_on_recorded(id, body)
   if not generation or generation < tonumber(locked) then return end -- A replay holds the lock.
   ignore_memory_limit()
   local window, lock, task = unique_keys(key, id)
-  if state ~= 'succeeded' and holder_of(window) == id then rewrite(window) end
-  if holder_of(lock) == id then rewrite(lock) end
-  rewrite(task)
+  if state ~= 'succeeded' and holder_of(window) == id then rewrite({window}) end
+  unlock(lock, task, id)
 end

@@ -9,9 +9,8 @@ local task = select(3, unique_keys(key, id))
 local function result_of(task_id) return redis.pcall('GET', 'fog:result:' .. task_id) end
 
 local function take(state, generation, deadline, lock_ttl, window_ttl)
-  rewrite(lock, state .. id, lock_ttl)
-  rewrite(task, generation .. ' ' .. deadline .. ' ' .. key, lock_ttl)
-  if window_ttl > 0 and not holder_of(window) then rewrite(window, state .. id, window_ttl) end
+  rewrite({lock, task}, {state .. id, generation .. ' ' .. deadline .. ' ' .. key}, lock_ttl)
+  if window_ttl > 0 and not holder_of(window) then rewrite({window}, {state .. id}, window_ttl) end
 end
 
 local function confirm_window()

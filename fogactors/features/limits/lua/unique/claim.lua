@@ -18,8 +18,10 @@ end
 
 -- The holder may have finished or missed its deadline without releasing the lock.
 local holder = holder_of(lock)
-if holder then unique_on_recorded(holder, result_of(holder) or presumed_result(holder)) end
-if holder_of(lock) then return redis.call('GET', lock) end
+if holder then
+  unique_on_recorded(holder, result_of(holder) or presumed_result(holder))
+  if holder_of(lock) then return redis.call('GET', lock) end
+end
 if window_ms > 0 and holder_of(window) then return redis.call('GET', window) end
 local rejected = rejection('idempotency_keys')
 if rejected then return rejected end

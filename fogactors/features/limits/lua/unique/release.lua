@@ -3,5 +3,4 @@
 --- @include limits/unique/_task
 
 ignore_memory_limit()
-if holder_of(lock) == id then rewrite(lock) end
-rewrite(task)
+unlock(lock, task, id)
