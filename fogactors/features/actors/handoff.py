@@ -44,9 +44,14 @@ class Offer(NamedTuple):
 
 
 class ActorsReady(Struct, frozen=True):
-    """The notification that actors are ready to run. `offers` lists any blocked actors that a worker is handing off."""
+    """The notification that actors are ready to run. `offers` lists any blocked actors that a worker is handing off.
+
+    If `is_backup` is true, another worker has been woken. The receiver then waits for `BACKUP_WAKE_MS` before it checks
+    for ready actors.
+    """
 
     offers: list[Offer] = []
+    is_backup: bool = False
 
 
 class Handoff:

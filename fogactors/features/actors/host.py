@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, cast
 import anyio
 from msgspec import Raw
 
-from fogactors.core import Actor, Exit, StopRequested
+from fogactors.core import Actor, Backoff, Exit, StopRequested
 from fogactors.core.scopes import background
 from fogactors.errors import LeaseLost, StoreError
 from fogactors.features.actors.activation import Activation
@@ -32,6 +32,7 @@ from fogactors.features.actors.handoff import ActorsReady, Handoff
 from fogactors.features.actors.outcomes import TaskFailure
 from fogactors.features.actors.store import (
     ALONE_CRASHES,
+    BACKUP_WAKE_MS,
     GAP_S,
     OUTBOX,
     STEP_BYTES,
@@ -46,6 +47,7 @@ from fogactors.features.actors.store import (
     renew_lease,
     reply_channel,
     wake_channel,
+    worker_channel,
 )
 from fogactors.features.actors.timers import ActorClock
 from fogactors.store import Store
@@ -57,7 +59,7 @@ from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.logs.events import REPEAT_S
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.util.clock import loop_time, monotonic
-from fogactors.util.entropy import random_hex
+from fogactors.util.entropy import new_rng, random_hex
 from fogactors.util.timings import Timings
 from fogactors.wire.messages import ActorMessage, ErrorInfo
 
@@ -71,6 +73,7 @@ OVERDUE_S: Final = 1.5 * RENEW_S
 POLL_S: Final = 2.0
 """The interval between an idle worker's steps. It is shorter than a lease, so the worker notices each lease in time."""
 RETRY_S: Final = 0.2
+STEP_BACKOFF: Final = Backoff(first_s=RETRY_S, max_s=RENEW_S)
 SLOW_STEP_S: Final = 1.0
 """The delay of a step, in seconds, above which the host assumes that senders may have used the fallback queue."""
 BACKLOG_S: Final = 30.0
@@ -424,6 +427,7 @@ class Host(Actor[Any]):
         store = self.config.store
         outage = ComponentOutage("actors", self.config.service, self.ctx.emit)
         actors = ActorStore(store, self.config.idempotency_ttl_s)
+        failures = 0
         while True:
             try:
                 if not store.clock.is_shared:  # Turns must not see this machine's clock, which may be wrong.
@@ -443,7 +447,8 @@ class Host(Actor[Any]):
                 if self.ctx.stop_requested and not step.token:  # There is nothing to commit or release.
                     raise StopRequested from None
                 step.timers_until = 0
-                await anyio.sleep(RETRY_S)
+                await anyio.sleep(STEP_BACKOFF.delay(failures, new_rng()))
+                failures += 1
             else:
                 # A step that ran in time is slow only because of the link or this worker's event loop.
                 was_stalled = min(monotonic() - asked, (stepped.now_ms - asked_ms) / 1000) > SLOW_STEP_S
@@ -506,12 +511,15 @@ class Host(Actor[Any]):
 
     async def _listen(self) -> None:
         def receive(ready: ActorsReady) -> None:
-            if not ready.offers or self.handoff.receive(ready.offers):
+            if ready.is_backup:
+                asyncio.get_running_loop().call_later(BACKUP_WAKE_MS / 1000, self._wake.set)
+            elif not ready.offers or self.handoff.receive(ready.offers):
                 self._wake.set()
 
-        channel = wake_channel(self.config.service)
+        service = self.config.service
+        channels = [wake_channel(service), worker_channel(service, self._id)]
         retry_s = self.config.timings.retry_s
-        await self.config.store.subscribe(channel, ActorsReady, receive, retry_s=retry_s, on_subscribed=self._wake.set)
+        await self.config.store.subscribe(channels, ActorsReady, receive, retry_s=retry_s, on_subscribed=self._wake.set)
 
     async def _wait_for_backlog(self) -> None:
         """Delay timers at startup and after each outage, until the fallback queue has drained."""

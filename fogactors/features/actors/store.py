@@ -11,6 +11,8 @@ its mailbox until its turn commits. Senders append with `post`, and workers do e
 | `ready:<type>` | list | The addresses that workers may claim |
 | `suspects:<type>` | list | The ready addresses that were held in two or more crashes. See `SUSPECT_CRASHES` |
 | `outboxes:<type>` | list | The ready outboxes. They do not count toward the type's concurrency |
+| `idle:<type>` | sorted set | The workers that have free slots, scored by the time at which they were added |
+| `backup:<service>` | string | A key that exists until the workers' backup wakeup is due. See `BACKUP_WAKE_MS` |
 | `types` | set | The types that have ever received a message |
 | `timers:<service>` | sorted set | The timers, named `<address>\\n<method>\\n<id>` and scored by due time |
 | `wakeups:<service>` | sorted set | When to resume `paused <address>`, check `worker <id>` or release batches |
@@ -50,8 +52,15 @@ from fogactors.wire.messages import ActorReply
 PREFIX: Final = "fog:actor:"
 _LEASE: Final = transient(f"{PREFIX}lease:")
 transient(f"{PREFIX}watched:")
+transient(f"{PREFIX}idle:")
+transient(f"{PREFIX}backup:")
 
 LEASE_S: Final = 5
+BACKUP_WAKE_MS: Final = 1000
+"""The maximum delay between waking one worker and the backup wakeup, in which all workers check for ready actors."""
+MAX_IDLE_WORKERS: Final = 1000
+IDLE_KEEP_MS: Final = 86_400_000
+"""The time to live of a list of idle workers. Without it, a crashed worker would stay listed until its next wakeup."""
 CLAIM_MESSAGES: Final = 100
 """The maximum number of messages that a worker receives when it claims an actor."""
 STEP_BYTES: Final = 1 << 20
@@ -114,6 +123,8 @@ ACTOR_GRANTS: Final[RedisGrants] = {
     ("task-submitter", "site-gateway", "operator"): (
         "~fog:actor:box:* ~fog:actor:ready:* +llen +rpush",
         "~fog:actor:types +sadd",
+        "~fog:actor:idle:* +zpopmin",
+        "~fog:actor:backup:* +set",
         "~fog:actor:sender:* +hget +hset +pexpire",
         "~fog:actor:reply:* +mget +set",
         "~fog:actor:replies:* +hdel +hgetall",
@@ -132,6 +143,7 @@ ACTOR_GRANTS: Final[RedisGrants] = {
     ("task-worker",): (
         "~fog:actor:* +exists +mget +pexpire +pttl +set +unlink +hdel +hget +hincrby +hset +sadd",
         "~fog:actor:* +llen +lpush +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
+        "~fog:actor:idle:* +zpopmin",
         "~fog:actor:replies:* +hgetall",
         "~fog:actor:wakeups:* ~fog:actor:held:* +zscore",
         "~fog:damage:classes +exists +sadd +sismember",
@@ -151,6 +163,11 @@ STEP: Final = LuaScript("actors/step")
 def wake_channel(service: str) -> str:
     """Return the channel that notifies a service's workers of ready actors and of offers (see `HostStep.offers`)."""
     return f"{PREFIX}wake:{service}"
+
+
+def worker_channel(service: str, worker: str) -> str:
+    """Return the channel that notifies one idle worker of ready actors."""
+    return f"{wake_channel(service)}/{worker}"
 
 
 class StateChanged(Struct, frozen=True, array_like=True):

@@ -46,8 +46,9 @@ from fogactors.errors import (
     TaskArgumentError,
     UsageError,
 )
-from fogactors.features.actors import sender
+from fogactors.features.actors import host, sender
 from fogactors.features.actors.events import ActorBlocked, ActorTimersDelayed, TurnsCommitted
+from fogactors.features.actors.store import worker_channel
 from fogactors.features.actors.turn import current_turn
 from fogactors.tasks.events import StoreDataLost
 from fogactors.testing import eventually
@@ -467,7 +468,8 @@ async def test_forget_frees_everything_that_the_actor_used(shop):
         await fog.run_actors(minutes=1, seconds=1)
         sent = box.ask(Box.put, ""), box.ask(Box.clear), box.ask(Box.put, "b"), box.ask(Box.clear)
         assert await asyncio.gather(*sent) == ["atick", None, "b", None]
-        assert {key.split(":")[2] for key in fog.store.keys("fog:actor:*")} == {"types", "sender", "replies"}
+        kinds = {key.split(":")[2] for key in fog.store.keys("fog:actor:*")}
+        assert kinds - {"backup"} == {"types", "sender", "replies", "idle"}
         assert fog.store.execute("HMGET", "fog:budget:usage", "actor_states", "actor_messages") == [b"0", b"0"]
 
 
@@ -1089,3 +1091,18 @@ async def test_duplicate_task_can_leave_the_outbox_of_a_full_store(shop):
         fog.store.full = True
         message = Message(encode(fog.submitter.validate(once.call())))
         assert await fog.submitter.resubmit(message, redirect=True) == first
+
+
+@asynchronous
+async def test_actor_runs_even_if_the_woken_worker_is_frozen(shop, monkeypatch):
+    monkeypatch.setattr(host, "POLL_S", 3600)
+    Box, _ = define_box(shop)
+    async with shop.testing() as fog:
+        await Box.ref("a").ask(Box.put, "a")
+        await asyncio.sleep(10)
+        [idle] = fog.store.keys("fog:actor:idle:*")
+        fog.store.execute("ZADD", idle, 0, "frozen")
+        wakeups = []
+        fog.store.subscribe(worker_channel(shop.name, "frozen"), lambda *_: wakeups.append(1))
+        await Box.ref("b").options(timeout=5).ask(Box.put, "b")
+        assert wakeups == [1]

@@ -62,7 +62,7 @@ async def test_query_of_an_unknown_key_sees_the_defaults(shop):
     Counter = define_counter(shop)
     async with shop.testing() as fog:
         assert await Counter.ref("k").ask(Counter.read) == 0
-        assert fog.store.keys("fog:actor:*") == []
+        assert [key for key in fog.store.keys("fog:actor:*") if ":idle:" not in key] == []
 
 
 async def test_turn_can_query_another_actor(shop):
@@ -87,7 +87,7 @@ async def test_query_with_an_effect_is_rejected(shop, tells):
     async with shop.testing() as fog:
         with pytest.raises(UsageError, match="remove @query"):
             await Counter.ref("k").ask(Counter.misbehave, tells)
-        assert fog.store.keys("fog:actor:*") == []
+        assert [key for key in fog.store.keys("fog:actor:*") if ":idle:" not in key] == []
 
 
 async def test_query_has_no_effect_through_the_mailbox(shop):

@@ -1,11 +1,14 @@
 """The store scripts of durable actors, driven directly to reach states that depend on timing in a real system."""
 
+import anyio
 import pytest
+from msgspec import json
 from msgspec.structs import replace
 
 from fogactors.errors import LeaseLost
 from fogactors.features.actors import store as actors
-from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnReport
+from fogactors.features.actors.handoff import ActorsReady, Offer
+from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnReport, wake_channel, worker_channel
 
 pytestmark = pytest.mark.asyncio
 
@@ -217,3 +220,43 @@ async def test_large_offered_actors_leave_capacity_for_ready_ones(store):
     await ActorStore(store).post(batch(3, address="s/T/c"))
     stepped = await ActorStore(store).step(step("w", 0, 1, wanted=[A, B]))
     assert (stepped.checked, [claim.address for claim in stepped.claims]) == (1, [A.encode(), b"s/T/c"])
+
+
+async def next_wakeup(notifications) -> ActorsReady:
+    with anyio.fail_after(30):
+        return json.decode(await anext(notifications), type=ActorsReady)
+
+
+async def test_message_wakes_one_idle_worker_and_delays_the_others(store):
+    for worker in ("v", "w"):
+        await ActorStore(store).step(step(worker, 0, 1))
+    async with store.listen(wake_channel("s"), worker_channel("s", "v"), worker_channel("s", "w")) as notifications:
+        await ActorStore(store).post(batch(1))
+        await store.notify(wake_channel("s"), '{"offers":[["last","",0]]}')
+        wakeups = [await next_wakeup(notifications) for _ in range(3)]
+    assert wakeups == [ActorsReady(), ActorsReady(is_backup=True), ActorsReady([Offer("last", "", 0)])]
+
+
+async def test_wakeup_skips_disconnected_workers_and_workers_without_slots(store):
+    await ActorStore(store).step(step("a-gone", 0, 1))
+    await ActorStore(store).step(step("b-full", 0, 1))
+    await ActorStore(store).step(step("b-full", 0, 2, class_slots=[0]))
+    await ActorStore(store).step(step("c-idle", 0, 1))
+    async with store.listen(worker_channel("s", "b-full")), store.listen(worker_channel("s", "c-idle")) as idle:
+        await ActorStore(store).post(batch(1))
+        assert await next_wakeup(idle) == ActorsReady()
+
+
+async def test_full_worker_wakes_another_if_ready_actors_remain(store):
+    await ActorStore(store).post(batch(1))
+    await ActorStore(store).post(batch(2, after=1, address=B))
+    await store.transport.command("list", "ZADD", f"{actors.PREFIX}idle:s/T", 0, "w")
+    async with store.listen(worker_channel("s", "w")) as notifications:
+        await ActorStore(store).step(step("v", 0, 1, slots=1))
+        assert await next_wakeup(notifications) == ActorsReady()
+
+
+async def test_all_workers_are_woken_if_none_is_listed_as_idle(store):
+    async with store.listen(wake_channel("s")) as notifications:
+        await ActorStore(store).post(batch(1))
+        assert await next_wakeup(notifications) == ActorsReady()

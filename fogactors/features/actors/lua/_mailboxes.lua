@@ -2,7 +2,7 @@
 -- `fogactors.features.actors.store`.
 
 --- @include budget/_core
---- @import fogactors.features.actors.store: OUTBOX, PREFIX
+--- @import fogactors.features.actors.store: BACKUP_WAKE_MS, OUTBOX, PREFIX
 --- @import fogactors.store.budget: KEY_BYTES
 
 local call, P = checked, PREFIX
@@ -76,11 +76,28 @@ local function announce_change(service, address)
   end
 end
 
+-- Wakes the worker that has been idle the longest among those that can run a type. Returns false if there is none.
+local function wake_one(name)
+  local service = string.match(name, '^[^/]*')
+  local channel = P .. 'wake:' .. service
+  repeat
+    local worker = redis.pcall('ZPOPMIN', P .. 'idle:' .. name)[1]
+    if not worker then return false end
+  until call('PUBLISH', channel .. '/' .. worker, '{}') > 0
+  -- That worker may be frozen or unreachable, so also schedule a delayed wakeup of all workers. This backup wakeup
+  -- covers every message that arrives before it is due.
+  if redis.pcall('SET', P .. 'backup:' .. service, '', 'NX', 'PX', BACKUP_WAKE_MS) then
+    call('PUBLISH', channel, '{"is_backup":true}')
+  end
+  return true
+end
+
 local function finish()
   flush()
   if added ~= 0 then charge('actor_messages', added) end
   for key, service in pairs(woken) do
     local has_work = key == P .. 'wakeups:' .. service or call('LLEN', key) > 0
-    if has_work then call('PUBLISH', P .. 'wake:' .. service, '{}') end
+    local ready_type = string.match(key, '^' .. P .. 'ready:(.*)$')
+    if has_work and not (ready_type and wake_one(ready_type)) then call('PUBLISH', P .. 'wake:' .. service, '{}') end
   end
 end

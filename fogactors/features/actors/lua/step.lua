@@ -5,7 +5,7 @@
 
 --- @include actors/_batches
 --- @import fogactors.features.actors.store: ALONE_CRASHES, BLOCKED, CLAIM_MESSAGES
---- @import fogactors.features.actors.store: DELETE, LEASE_S, MAYBE_LOST, NOT_KEPT
+--- @import fogactors.features.actors.store: DELETE, IDLE_KEEP_MS, LEASE_S, MAX_IDLE_WORKERS, MAYBE_LOST, NOT_KEPT
 --- @import fogactors.features.actors.store: OVERDRAFT, SMALL_REPLY_BYTES, STEP_BYTES, SUSPECT_CRASHES
 --- @import fogactors.store.damage: ALL_CLASSES, CLASSES
 --- @args service, worker, token:number, number:number, reports:json, types:list, slots:number, suspect_slots:number
@@ -236,6 +236,20 @@ local function has_other_lists()
   return #keys > 0 and call('EXISTS', unpack(keys)) > 0
 end
 
+-- Lists this worker as idle if it can claim more actors of a type. Otherwise, removes it from the list, and wakes
+-- another worker if any ready actors remain.
+local function update_idle(name)
+  local idle, list = P .. 'idle:' .. name, P .. 'ready:' .. name
+  local has_slots = free[name] > 0 and #claims < slots
+  if not has_slots then
+    call('ZREM', idle, worker)
+    if not woken[list] and call('LLEN', list) > 0 then wake_one(name) end
+  elseif call('ZADD', idle, 'NX', now, worker) == 1 then
+    call('ZREMRANGEBYRANK', idle, 0, -MAX_IDLE_WORKERS - 1)
+    call('PEXPIRE', idle, IDLE_KEEP_MS)
+  end
+end
+
 if fence == number then -- The reply to this step was lost, so repeat the reply without changing anything.
   for _, address in ipairs(call('ZRANGE', HELD, number, number, 'BYSCORE')) do
     if is_address(address) then read_claim(address, type_of(address)) end
@@ -287,6 +301,7 @@ else -- An idle worker has no lease, so its steps write nothing to disk.
   if token > 0 then evict(worker, false) end
   number = 0
 end
+for _, name in ipairs(types) do update_idle(name) end
 charge_keys()
 finish()
 local spare, overdraft = math.floor(budget.spare) - added - grown, math.floor(OVERDRAFT * budget.available)
