@@ -1,7 +1,8 @@
 """The scheduler, which runs in every worker of a service.
 
-There is no leader: the first worker to write to the store claims a run. Each worker sleeps until the next schedule is
-due, and the store notifies it if another client makes a schedule due sooner.
+There is no leader: the first worker to update a schedule in the store submits its run. Each worker sleeps until the
+next schedule is due, and the store notifies it if another client makes a schedule due sooner. The workers then divide
+the due schedules among themselves with brief claims, so that they do not all attempt each update.
 
 During a deploy, workers may have different schedules in their code. Each worker stores its definitions when it starts,
 and submits runs only if the stored definition matches its own. It also confirms its definitions periodically. If no
@@ -18,7 +19,7 @@ that are missing, and skip the due times before the loss was detected, because t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
@@ -33,7 +34,7 @@ from fogactors.bus.base import Bus
 from fogactors.bus.commands import broadcast
 from fogactors.core import Actor, StopRequested
 from fogactors.core.scopes import move_on_when
-from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
+from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask
 from fogactors.features.schedules import rules
 from fogactors.features.schedules.manage import PAGE, ScheduleClient
 from fogactors.features.schedules.rules import (
@@ -173,7 +174,7 @@ class Scheduler:
             limit = PAGE + len(self._unusable)
             upcoming = await ScheduleStore(self.store).upcoming(self.service, now.timestamp() + POLL_S, limit)
             woken = {schedule_id for wake, schedule_id in upcoming if wake <= now.timestamp()}
-            due = await self._find_due({*finished, *woken}, now)
+            due = await self._find_due(set(finished), woken, now)
         except StoreError as error:
             self.reset_timeouts()
             self._report(f"{self.service}/*", error)
@@ -184,10 +185,16 @@ class Scheduler:
         self._unusable &= woken
         if self._watching_since is None:
             self._watching_since = now
+        # A claim on a schedule that this worker cannot run would delay the workers that can.
+        due |= self._unusable
+        due.update(id_ for id_ in woken & self._copies.keys() if not self._is_mine(self._copies[id_]))
         wakes = await self._advance_all(due, self._watching_since)
-        wakes += [wake for wake, schedule_id in upcoming if schedule_id not in due]
+        async for claimed in self._claim(woken - due):
+            wakes += await self._advance_all(claimed, self._watching_since)
+            due |= claimed
+        wakes += [wake for wake, schedule_id in upcoming if schedule_id not in due and schedule_id not in woken]
 
-        if woken - self._unusable:
+        if (woken & due) - self._unusable:
             with suppress(StoreError):  # Write a mark, so that a restore that undoes these claims is detected.
                 await self.store.loss.mark()
         await self.submitter.write_history()
@@ -195,23 +202,52 @@ class Scheduler:
         waits_s = [wake - now.timestamp() for wake in wakes]
         return max(0.0, min([POLL_S, *waits_s]))
 
-    async def _find_due(self, woken: set[str], now: datetime) -> set[str]:
-        """Return `woken`, and the IDs of the schedules that this worker must store, check or confirm."""
-        due = woken | self._unstored
-        # A schedule that is due according to its copy has either been changed or been lost.
-        due.update(schedule_id for schedule_id, schedule in self._copies.items() if schedule.wake <= now)
+    async def _claim(self, woken: set[str]) -> AsyncGenerator[set[str]]:
+        """Yield the due schedules that no other worker is processing. Claim each batch just before yielding it."""
+        remaining = sorted(woken)
+        while remaining:
+            try:
+                now = await self.client.now()
+                claimed, remaining = await ScheduleStore(self.store).claim(
+                    self.service, remaining, now.timestamp(), CONCURRENCY
+                )
+            except StoreError:  # Claims are optional, and `_advance` reports any error that matters.
+                yield set(remaining)
+                return
+            yield set(claimed)
+
+    async def _find_due(self, finished: set[str], woken: set[str], now: datetime) -> set[str]:
+        """Return `finished`, and the IDs of the schedules that this worker must store, check or confirm."""
+        due = finished | self._unstored
+        # If only the copy of a schedule is due, another worker has processed the schedule, or the store has lost it.
+        outdated = [id_ for id_, schedule in self._copies.items() if schedule.wake <= now and id_ not in woken]
+        due |= await self._update_copies(outdated, now)
         due |= await self._list_unchecked()
         if self._confirmed is None or abs(now - self._confirmed) >= self._confirm_every:
             await self._refresh_copies()
             self._confirmed = now
             due.update(self.declared, self._mismatches)
-        elif due:
+        elif due or woken:
             await self._check_loss()
         return due
 
+    async def _update_copies(self, schedule_ids: list[str], now: datetime) -> set[str]:
+        """Refresh the local copies of schedules. Return the IDs of those that this worker must also process."""
+        stored = await ScheduleStore(self.store).get_many(schedule_ids)
+        doubtful: set[str] = set()
+        for schedule_id in schedule_ids:
+            schedule = stored.get(schedule_id)
+            may_be_lost = schedule_id in self._lost or self._is_behind_copy(schedule_id, schedule)
+            # This worker may be able to publish a run that another worker could not, or may have to report a mismatch.
+            if schedule is None or may_be_lost or schedule.error or self._mismatch(schedule):
+                doubtful.add(schedule_id)
+            else:
+                self._keep_copy(schedule_id, rules.follow_clock(schedule, self._clock_offset, now))
+        return doubtful
+
     async def _advance_all(self, due: set[str], since: datetime) -> list[float]:
         """Advance schedules concurrently, and return the next wake times of those that this worker can run."""
-        todo = new_rng().sample(list(due), len(due))  # Shuffle, so that workers compete for different schedules.
+        todo = new_rng().sample(list(due), len(due))  # Shuffle, so that workers start with different schedules.
         wakes: list[float] = []
 
         async def work() -> None:
@@ -284,17 +320,12 @@ class Scheduler:
         await self._check_loss()  # Check after reading, so that a lost schedule is not mistaken for a removed one.
         kept = revisions.keys() | self._lost
         self._copies = {schedule_id: schedule for schedule_id, schedule in self._copies.items() if schedule_id in kept}
-        for schedule_id, revision in revisions.items():
-            cached = self._copies.get(schedule_id)
-            is_current = cached is not None and cached.revision == revision
-            if is_current or schedule_id in self._lost:
-                continue
-            with suppress(WireError):
-                stored = await ScheduleStore(self.store).get(schedule_id)
-                schedule = stored or cached
-                self._keep_copy(schedule_id, schedule)
-                if schedule is not None and self._mismatch(schedule):
-                    self._mismatches.setdefault(schedule_id, "")
+        current = {id_ for id_, schedule in self._copies.items() if schedule.revision == revisions.get(id_)}
+        changed = await ScheduleStore(self.store).get_many(sorted(revisions.keys() - current - self._lost))
+        for schedule_id, schedule in changed.items():
+            self._keep_copy(schedule_id, schedule)
+            if self._mismatch(schedule):
+                self._mismatches.setdefault(schedule_id, "")
 
     def _keep_copy(self, schedule_id: str, schedule: Schedule | None) -> None:
         if schedule is None:

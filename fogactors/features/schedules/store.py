@@ -5,7 +5,7 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
+| `fog:schedule:state:<service>/<name>` | hash | `revision`, the time of a `claim`, and the JSON in `body` |
 | `fog:schedule:wake:<service>` | sorted set | The service's schedule IDs, scored by `wake` in steady time |
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
 | `fog:schedule:failing` | sorted set | The IDs of the schedules for which `Schedule.is_failing` is true |
@@ -17,10 +17,13 @@ Workers sleep until the earliest wake time. A client that sets an earlier wake t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
+from fogactors.errors import WireError
 from fogactors.store.client import FeatureStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import ttl_ms
@@ -164,16 +167,26 @@ _IDS: Final = "fog:schedule:ids"
 _FAILING: Final = "fog:schedule:failing"
 _THREADS: Final = "fog:attempt:threads:"
 
+CLAIM_S: Final = 0.9
+"""The time in seconds for which other workers skip a claimed schedule. It is less than their polling interval."""
+GET_BATCH: Final = 100
+
 SCHEDULE_GRANTS: Final[RedisGrants] = {
     ("task-submitter", "task-worker", "operator"): (
         "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem &fog:schedule:wake:* +publish",
     ),
-    ("task-worker",): ("&fog:schedule:wake:* +subscribe",),
+    ("task-worker",): (
+        "&fog:schedule:wake:* +subscribe",
+        "~fog:schedule:state:* +hmget",
+        "~fog:schedule:wake:* +zscore",
+    ),
     ("metrics-sink",): ("~fog:schedule:failing +zrange", "~fog:schedule:state:* +hget"),
     ("dlq-reaper",): ("~fog:schedule:state:* +pttl",),
 }
 
 _GET: Final = LuaScript("schedules/get")
+_GET_MANY: Final = LuaScript("schedules/get_many")
+_CLAIM: Final = LuaScript("schedules/claim")
 _UPCOMING: Final = LuaScript("schedules/upcoming")
 _PAGE: Final = LuaScript("schedules/page")
 _REVISIONS: Final = LuaScript("schedules/revisions")
@@ -197,6 +210,37 @@ class ScheduleStore(FeatureStore):
         """Return a schedule, or `None` if it does not exist. Raises `WireError` if it cannot be decoded."""
         body = await _GET.run(self.transport, "read a schedule", state=STATE + schedule_id)
         return decode(body, Schedule) if body else None
+
+    async def get_many(self, schedule_ids: Sequence[str]) -> dict[str, Schedule]:
+        """Return schedules by ID, omitting those that do not exist or cannot be decoded."""
+        schedules: dict[str, Schedule] = {}
+        for start in range(0, len(schedule_ids), GET_BATCH):
+            batch = schedule_ids[start : start + GET_BATCH]
+            bodies = await _GET_MANY.run(self.transport, "read schedules", states=[STATE + id_ for id_ in batch])
+            for schedule_id, body in zip(batch, bodies, strict=True):
+                if body:
+                    with suppress(WireError):
+                        schedules[schedule_id] = decode(body, Schedule)
+        return schedules
+
+    async def claim(self, service: str, schedule_ids: list[str], now: float, count: int) -> tuple[list[str], list[str]]:
+        """Claim up to `count` schedules that are due at the Unix time `now`, and that no other worker has claimed.
+
+        A claim only avoids duplicate work. `swap` still decides which worker submits a run.
+
+        Returns:
+            The IDs that the caller should process, and the IDs that have not been examined yet.
+        """
+        claimed, examined = await _CLAIM.run(
+            self.transport,
+            "claim the due schedules",
+            wake_times=_WAKE + service,
+            now=now - (self.transport.clock.offset or 0.0),
+            count=count,
+            ids=schedule_ids,
+            durable=False,
+        )
+        return [_text(schedule_id) for schedule_id in claimed], schedule_ids[examined:]
 
     async def swap(self, schedule_id: str, revision: str, new: Schedule | None, *, notify: bool = False) -> bool:
         """Replace a schedule if it still has the given revision, and return whether the store now holds `new`.

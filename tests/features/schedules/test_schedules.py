@@ -684,3 +684,25 @@ async def test_rejected_runtime_change_leaves_schedules_unchanged():
             with raises(ScheduleError, error):
                 await change
         assert await shop.schedules.list() == before
+
+
+async def test_due_schedule_is_updated_by_only_one_worker(monkeypatch):
+    shop = Shop()
+    update, updates = ScheduleClient.update, []
+
+    async def count_updates(self, schedule_id, *args, **options):
+        updates.append(schedule_id)
+        await anyio.sleep(0.01)  # Let the other workers find the schedule due.
+        return await update(self, schedule_id, *args, **options)
+
+    async with shop.testing() as fog:
+        await shop.schedules.add("added", shop.report.call(), "31 * * * *")
+        workers = [worker(fog, shop) for _ in range(5)]
+        await live(fog, 50, *workers)
+        fog.advance(10)
+        monkeypatch.setattr(ScheduleClient, "update", count_updates)
+        async with anyio.create_task_group() as ticks:
+            for each in workers:
+                ticks.start_soon(each.tick)
+        assert submitted(fog) == ["00:31"]
+    assert updates.count("shop/added") == 2  # One update claims the run, and the other confirms it.

@@ -81,3 +81,22 @@ async def test_swap_can_notify_workers(store, other):
         await ScheduleStore(store).swap(ID, "", stored(ID, "a"), notify=True)
         with anyio.fail_after(30):
             await anext(notifications)
+
+
+async def test_workers_claim_different_due_schedules(store, other):
+    ids = [f"shop/{name}" for name in "abc"]
+    for schedule_id in ids:
+        await ScheduleStore(store).swap(schedule_id, "", stored(schedule_id, "a"))
+    assert await ScheduleStore(store).claim("shop", ids, AT.timestamp(), 2) == (ids[:2], ids[2:])
+    assert await ScheduleStore(other).claim("shop", ids, AT.timestamp(), 2) == (ids[2:], [])
+
+
+async def test_any_worker_may_process_schedule_after_claim_expires(store):
+    await ScheduleStore(store).swap(ID, "", stored(ID, "a"))
+    for after_s in (0, 1, 1):
+        assert await ScheduleStore(store).claim("shop", [ID], AT.timestamp() + after_s, 1) == ([ID], [])
+
+
+async def test_schedule_that_is_no_longer_due_is_not_claimed(store):
+    await ScheduleStore(store).swap(ID, "", stored(ID, "a", wake_s=5))
+    assert await ScheduleStore(store).claim("shop", [ID], AT.timestamp(), 1) == ([], [])

@@ -18,7 +18,7 @@ if new_revision == '' then
   checked('ZREM', wake_times, id)
   redis.call('ZREM', ids, id)
 else
-  redis.call('HSET', state, 'revision', new_revision, 'body', body)
+  redis.call('HSET', state, 'revision', new_revision, 'body', body, 'claim', '')
   checked('ZADD', wake_times, wake, id)
   redis.call('ZADD', ids, 0, id)
 end
