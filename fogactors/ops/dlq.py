@@ -4,10 +4,11 @@ The `dlq.parked` stream holds the dead letters and their state changes, and an i
 states. Dead letters are selected from the index and read from the stream. Reading neither removes a message nor counts
 as a delivery attempt.
 
-Dead letters are processed one at a time, and each is immediately marked in both the stream and the index. Rerunning an
-interrupted command therefore resumes where it stopped. If the process is killed between publishing a dead letter and
-marking it, the message is published twice. Both copies have the same task ID and generation, so the result is recorded
-only once.
+Dead letters are processed in small batches, and each is immediately marked in both the stream and the index. Rerunning
+an interrupted command therefore resumes where it stopped. If the process is killed between publishing the tasks of a
+batch and marking them, they are published twice. Both copies have the same task ID and generation, so the result is
+recorded only once. Other messages have no such protection, and may depend on their order, so they are replayed one at a
+time.
 
 A flow step is not republished directly. Instead, the replay resumes the flow, which then publishes the step.
 """
@@ -15,12 +16,14 @@ A flow step is not republished directly. Instead, the replay resumes the flow, w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any, Final, Literal
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import anyio
 import msgspec
@@ -63,6 +66,8 @@ from fogactors.wire.work import actor_service
 
 if TYPE_CHECKING:
     from fogactors.features.flows.advance import Advancer
+
+T = TypeVar("T")
 
 # -- Selecting from the index
 
@@ -412,8 +417,12 @@ FULL_WAIT_S: Final = 60.0
 After this timeout, the remaining replays to that queue fail. Replays to other queues continue.
 """
 _FULL_BACKOFF: Final = Backoff(first_s=0.2, max_s=5.0)
-PURGE_CONCURRENCY: Final = 50
-"""The number of dead letters to purge concurrently. A purge spends most of its time waiting for the broker."""
+BATCH: Final = 100
+"""The maximum number of dead letters that are processed concurrently, which lets them share round trips."""
+BATCH_BYTES: Final = 8 << 20
+"""The total size of the message bodies, in bytes, at which a batch is full."""
+BURST_S: Final = 0.02
+"""The time in seconds that one batch covers in a rate-limited replay. Multiplied by the rate, it is the batch size."""
 INDEX_POLL_S: Final = 0.05
 
 
@@ -444,6 +453,20 @@ class _Stopped(Exception):
     """The operator stopped the command before the dead letter's message was republished."""
 
 
+class _Deferred(Exception):
+    """A dead letter cannot be replayed concurrently with the rest of its batch."""
+
+
+async def _run_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Await calls concurrently. Raise the first error only after all have finished, so that none is interrupted."""
+    values: list[T] = []
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        values.append(outcome)
+    return values
+
+
 @dataclass(eq=False, repr=False)
 class Operator:
     """A client that reads and changes dead letters.
@@ -456,7 +479,7 @@ class Operator:
         bus: An open broker client. The caller closes it.
         store: An open store client. The caller closes it.
         result_ttl_s: How long to keep the steps of a purged task, in seconds.
-        stop: An event that stops the operation after the current dead letter.
+        stop: An event that stops the operation after the dead letters that are in progress.
         report: Called with a message for each dead letter that is skipped or fails, and for each long wait.
         by: The name to record in the history of each changed dead letter.
         history: The task history, which receives a record for each requeued task.
@@ -519,24 +542,32 @@ class Operator:
             rate: The maximum number of replays per second, or 0 for no limit.
             again: Whether to include dead letters that were already replayed, and steps whose flows cannot be resumed.
         """
+        size = BATCH
+        if rate > 0:
+            size = max(1, int(min(BATCH, rate * BURST_S)))
         due = loop_time()
+        await self._report_missing(selection)
 
-        async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
-            nonlocal due
-            await self._wait(due - loop_time())
-            if rate > 0:
-                due = max(due, loop_time()) + 1.0 / rate
-            await self._replay(reader, entry, again=again)
-
-        return await self._process(selection, act)
+        async with aclosing(StreamReader(self.bus)) as reader:
+            async for batch in self._batches(selection, size):
+                with suppress(_Stopped):  # `_attempt` records this in the tally.
+                    await self._wait(due - loop_time())
+                if rate > 0:
+                    due = max(due, loop_time()) + len(batch) / rate
+                await self._replay_batch(reader, batch, again=again)
+        return self.tally
 
     async def export(self, selection: Selection, write: Callable[[DeadLetter], None]) -> Tally:
         """Pass each selected dead letter to `write`."""
 
-        async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
+        async def export(entry: DeadLetterEntry) -> None:
             write(await reader.read(entry))
 
-        return await self._process(selection, act)
+        await self._report_missing(selection)
+        async with aclosing(StreamReader(self.bus)) as reader:
+            async for [entry] in self._batches(selection, 1):
+                await self._attempt(entry, partial(export, entry))
+        return self.tally
 
     async def purge(self, selection: Selection) -> Tally:
         """Mark each selected dead letter as purged, which removes it from the index.
@@ -548,13 +579,8 @@ class Operator:
         for error in errors.values():
             self.report(error)
             self.tally.skipped += 1  # An earlier, interrupted run may have purged this dead letter.
-        async for batch in find(self.store, selection):
-            for start in range(0, len(batch), PURGE_CONCURRENCY):
-                async with anyio.create_task_group() as tasks:
-                    for entry in batch[start : start + PURGE_CONCURRENCY]:
-                        tasks.start_soon(self._attempt, entry, lambda entry=entry: self._mark(entry, "purged"))
-                if self.tally.stopped:
-                    return self.tally
+        async for batch in self._batches(selection, BATCH):
+            await _run_all(self._attempt(entry, partial(self._mark, entry, "purged")) for entry in batch)
         return self.tally
 
     async def save(self, entry: DeadLetterEntry, new: DeadLetter, *, replay: bool, timeout: float = 5.0) -> None:
@@ -594,14 +620,17 @@ class Operator:
         """Resume a failed flow, as `FlowHandle.resume` does."""
         return await self._flows.resume(flow_id)
 
-    async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter, *, alone: bool = False) -> None:
+    async def replay_one(
+        self, entry: DeadLetterEntry, dead_letter: DeadLetter, *, alone: bool = False, may_wait: bool = True
+    ) -> None:
         """Republish a dead letter's message or resume its flow, and mark the dead letter as replayed.
 
-        Pass `alone=True` to republish a step whose flow cannot be resumed. Raises `FogError`.
+        Pass `alone=True` to republish a step whose flow cannot be resumed. A batch passes `may_wait=False`, so that it
+        does not wait for a full queue. Raises `FogError`.
         """
         replay = replay_of(dead_letter)
         if not await self._resume_flow(dead_letter, replay, alone=alone):
-            await self._publish(replay)
+            await self._publish(replay, may_wait=may_wait)
             if replay.is_task and self.history is not None:
                 task = replace(task_of(dead_letter), generation=dead_letter.generation + 1, attempt=1, not_before=None)
                 self.history.add(task, dead_letter.origin, "queued", self.store.clock.now())
@@ -624,21 +653,30 @@ class Operator:
             )
         return reply in ("resumed", "unchanged")
 
-    async def _process(
-        self, selection: Selection, act: Callable[[StreamReader, DeadLetterEntry], Awaitable[None]]
-    ) -> Tally:
-        """Call `act` for each selected dead letter in turn."""
+    async def _report_missing(self, selection: Selection) -> None:
         errors = await missing(self.store, selection)
         for id_, error in errors.items():
             self.report(error)
             self.tally.failed[id_] = error
-        async with aclosing(StreamReader(self.bus)) as reader:
-            async for batch in find(self.store, selection):
-                for entry in batch:
-                    await self._attempt(entry, lambda entry=entry: act(reader, entry))
-                    if self.tally.stopped:
-                        return self.tally
-        return self.tally
+
+    async def _batches(self, selection: Selection, size: int) -> AsyncGenerator[list[DeadLetterEntry]]:
+        """Yield the selected dead letters in batches of up to `size`, until the operation has been stopped.
+
+        The batches start small, so that an error that affects all dead letters stops the operation after the first one.
+        """
+        limit = 1
+        async for page in find(self.store, selection):
+            entries = deque(page)
+            while entries:
+                if self.tally.stopped:
+                    return
+                batch: list[DeadLetterEntry] = []
+                body_bytes = 0
+                while entries and len(batch) < limit and body_bytes < BATCH_BYTES:
+                    body_bytes += entries[0].size
+                    batch.append(entries.popleft())
+                yield batch
+                limit = min(2 * limit, size)
 
     async def _attempt(self, entry: DeadLetterEntry, act: Callable[[], Awaitable[None]]) -> None:
         """Process one dead letter and record the outcome in the tally."""
@@ -664,9 +702,40 @@ class Operator:
             self.tally.done += 1
         self.on_progress(self.tally)
 
-    async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
-        # Reload the entry, because it may have changed since the batch was fetched. A rate-limited replay can take a
-        # long time, and the reaper may replay the same dead letter in the meantime.
+    async def _replay_batch(self, reader: StreamReader, batch: list[DeadLetterEntry], *, again: bool) -> None:
+        """Replay the tasks of a batch concurrently, and then the remaining dead letters one at a time."""
+        tasks: dict[str, DeadLetter] = {}
+        for entry in batch:
+            if entry.task_id and len(batch) > 1:
+                with suppress(DeadLetterMissing):  # The separate replay reports this error.
+                    tasks[entry.id] = await reader.read(entry)
+        processed: set[str] = set()
+
+        async def replay_task(entry: DeadLetterEntry) -> None:
+            current = await self._reload(entry, again=again)
+            if current.offset != entry.offset or try_decode_task(tasks[entry.id]) is None:
+                raise _Deferred
+            await self._replay(current, tasks[entry.id], again=again, may_wait=False)
+
+        async def attempt_task(entry: DeadLetterEntry) -> None:
+            with suppress(_Deferred):
+                await self._attempt(entry, partial(replay_task, entry))
+                processed.add(entry.id)
+
+        async def replay_separately(entry: DeadLetterEntry) -> None:
+            current = await self._reload(entry, again=again)
+            await self._replay(current, await reader.read(current), again=again, may_wait=True)
+
+        await _run_all(attempt_task(entry) for entry in batch if entry.id in tasks)
+        for entry in batch:
+            if entry.id not in processed:
+                await self._attempt(entry, partial(replay_separately, entry))
+
+    async def _reload(self, entry: DeadLetterEntry, *, again: bool) -> DeadLetterEntry:
+        """Return the current entry of a selected dead letter. Raises `_Skipped` if it must not be replayed.
+
+        A replay can take a long time, and the reaper or another operator may change the dead letter in the meantime.
+        """
         current = await DeadLetterIndex(self.store).get(entry.id)
         if current is None:
             raise _Skipped("was purged after it was selected")
@@ -675,7 +744,9 @@ class Operator:
         if current.state == "replayed" and not again:
             when = f" at {current.since:%Y-%m-%d %H:%M:%S} UTC" if current.since else ""
             raise _Skipped(f"was already replayed{when} by {current.by or 'an unknown user'}; use --again to replay it")
-        dead_letter = await reader.read(current)
+        return current
+
+    async def _replay(self, current: DeadLetterEntry, dead_letter: DeadLetter, *, again: bool, may_wait: bool) -> None:
         if again and dead_letter.task_id is not None:
             # Base the replay on the task's latest generation, because executors skip any generation that already has a
             # result.
@@ -684,7 +755,7 @@ class Operator:
             if result is not None:
                 generations.append(result.generation)
             dead_letter = replace(dead_letter, generation=max(generations))
-        await self.replay_one(current, dead_letter, alone=again)
+        await self.replay_one(current, dead_letter, alone=again, may_wait=may_wait)
 
     async def _mark(self, entry: DeadLetterEntry, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # Update the stream first, because the index can be rebuilt from it.
@@ -703,7 +774,7 @@ class Operator:
         else:
             await DeadLetterIndex(self.store).mark(update)
 
-    async def _publish(self, replay: Replay) -> None:
+    async def _publish(self, replay: Replay, *, may_wait: bool) -> None:
         if replay.exchange != TASKS:
             # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
             await self.bus.inspect(replay.key)
@@ -714,6 +785,8 @@ class Operator:
             try:
                 await self.bus.publish(replay.exchange, destination, replay.message, timeout=self.publish_timeout_s)
             except QueueFull as error:
+                if not may_wait:
+                    raise _Deferred from None
                 if destination in self._full_queues or loop_time() >= deadline:
                     self._full_queues.add(destination)
                     raise QueueFull(

@@ -1,5 +1,6 @@
 """Test operator actions on dead letters, using the embedded services."""
 
+import asyncio
 from functools import partial
 
 import anyio
@@ -162,25 +163,37 @@ async def test_interrupted_replay_resumes_where_it_stopped():
         stop = anyio.Event()
         operator = here.operator(stop=stop, on_progress=lambda tally: stop.set() if tally.done == 20 else None)
         first = await operator.replay(EVERYTHING)
-        assert (first.done, first.stopped) == (20, True)
+        assert (first.done, first.stopped) == (1 + 2 + 4 + 8 + 16, True)  # The current batch finishes.
         second = await here.operator().replay(EVERYTHING)
-        assert (second.done, second.stopped) == (30, False)
+        assert (second.done, second.stopped) == (50 - first.done, False)
         assert [each.id for each in await here.tasks()] == ids(50)
 
 
 async def test_lost_connection_stops_replay_and_keeps_progress():
     async with desk() as here:
-        await here.park(*map(letter_of, ids(5)))
+        await here.park(*map(letter_of, ids(6)))
         operator = here.operator(
             publish_timeout_s=0.05,
-            on_progress=lambda tally: here.broker.kill_connection("operator", "cut") if tally.done == 2 else None,
+            on_progress=lambda tally: here.broker.kill_connection("operator", "cut") if tally.done == 3 else None,
         )
         with pytest.raises(BusUnavailable):
             await operator.replay(EVERYTHING)
-        assert operator.tally.done == 2
+        assert operator.tally.done == 3
         await here.bus.open()
         assert (await here.operator().replay(EVERYTHING)).done == 3
-        assert [each.id for each in await here.tasks()] == ids(5)
+        assert [each.id for each in await here.tasks()] == ids(6)
+
+
+async def test_dead_letter_purged_while_its_batch_waits_is_not_replayed():
+    async with desk() as here:
+        await here.park(letter_of("first", origin="tasks.low_priority"), *map(letter_of, ids(2)))
+        here.broker.faults.reject("tasks.normal", 4)
+        replay = asyncio.create_task(here.operator().replay(EVERYTHING))
+        await eventually(lambda: here.told, "the wait for the full queue")
+        await here.operator().purge(Selection(ids=("a-1",)))
+        tally = await replay
+        assert (tally.done, tally.skipped) == (2, 1)
+        assert [each.id for each in await here.tasks()] == ["a-0"]
 
 
 async def test_unavailable_store_stops_replay_before_publishing():

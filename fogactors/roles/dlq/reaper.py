@@ -33,6 +33,8 @@ result without recording any.
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -81,7 +83,8 @@ from fogactors.wire.inventory import permanent
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, Topology
 
-PREFETCH: Final = 32
+PREFETCH: Final = 64
+"""The maximum number of dead letters in a batch. The value is low because each can be a megabyte in size."""
 RESULTS_PREFETCH: Final = 100
 """The maximum number of unacknowledged messages from `results.pending`.
 
@@ -108,10 +111,10 @@ before they publish a result to `results.pending`.
 
 
 @dataclass(slots=True, eq=False)
-class ReapDeadLetter:
-    """A request to process a message from the `dlq` queue, with a record of the steps that are complete.
+class HeldDeadLetter:
+    """A message from the `dlq` queue, with a record of the steps that are complete.
 
-    If a publish fails, processing later resumes at the step that failed.
+    If a publish fails, the reaper sends this record to itself later, and resumes at the step that failed.
     """
 
     delivery: Delivery
@@ -119,6 +122,10 @@ class ReapDeadLetter:
     finished: bool = False
     stored: bool = False
     update: DeadLetterUpdate | None = None
+
+
+class ReapDeadLetters(Struct, frozen=True):
+    """A request to process the buffered deliveries from `dlq`."""
 
 
 class RecordResults(Struct, frozen=True):
@@ -137,11 +144,11 @@ class RetryResults(Struct, frozen=True):
     deliveries: list[Delivery]
 
 
-ReaperMessage = ReapDeadLetter | RecordResults | MoveResults | RetryResults
+ReaperMessage = ReapDeadLetters | HeldDeadLetter | RecordResults | MoveResults | RetryResults
 
 
 class DLQReaper(ConsumerActor):
-    """The actor that consumes dead letters. Dead letters are rare, so it handles them one at a time and in order."""
+    """The actor that consumes dead letters. It handles them in batches, because an outage can fail many tasks."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
         super().__init__(bus)
@@ -162,6 +169,7 @@ class DLQReaper(ConsumerActor):
             opens_on=StoreUnavailable,
             round_trip=self._store.round_trip,
         )
+        self._dead_letters: list[HeldDeadLetter] = []
         self._results: list[Delivery] = []
         self._batch_size = RESULTS_PREFETCH
         self._moved: set[int] = set()  # The hashes of the results that were moved in the current rotation.
@@ -173,45 +181,67 @@ class DLQReaper(ConsumerActor):
             create_hooks(self._store, self._now, self._result_ttl_s, self._worker, self.ctx.emit)
             for create_hooks in CLIENT_HOOKS.results
         ]
-        await self.consume(DLQ, lambda delivery: self.put(ReapDeadLetter(delivery)), PREFETCH)
+        await self.consume(DLQ, self._take_dead_letter, PREFETCH)
         await self.consume(RESULTS_PENDING, self._take_result, RESULTS_PREFETCH)
         await super().run()
 
     async def on_message(self, message: ReaperMessage) -> None:
         if not self.bus.is_open:
             return  # This actor is about to be restarted, and a blocked publish would delay the restart.
-        try:
-            match message:
-                case ReapDeadLetter():
-                    await self._reap_or_store(message)
-                case RecordResults():
-                    await self._record_results()
-                case MoveResults(deliveries):
-                    await self._move_to_back(deliveries)
-                case RetryResults(deliveries):
-                    for delivery in deliveries:
-                        self._take_result(delivery)
-        except BusError:
-            # Retry later. Requeuing the delivery would make the broker redeliver it immediately, and waiting in
-            # `retry_publish` would block the other messages.
-            self.ctx.send_after(self._timings.retry_s, message)
+        match message:
+            case ReapDeadLetters():
+                await self._reap_batch()
+            case RecordResults():
+                await self._record_results()
+            case MoveResults(deliveries):
+                await self._move_to_back(deliveries)
+            case RetryResults(deliveries):
+                for delivery in deliveries:
+                    self._take_result(delivery)
+            case HeldDeadLetter():
+                self._buffer(message)
 
     # -- dead letters
 
-    async def _reap_or_store(self, held: ReapDeadLetter) -> None:
+    def _take_dead_letter(self, delivery: Delivery) -> None:
+        self._buffer(HeldDeadLetter(delivery))
+
+    def _buffer(self, held: HeldDeadLetter) -> None:
+        self._dead_letters.append(held)
+        if len(self._dead_letters) == 1:
+            self.put(ReapDeadLetters())
+
+    async def _reap_batch(self) -> None:
+        """Process the buffered dead letters concurrently, so that they share the disk writes of both servers."""
+        batch = self._dead_letters
+        self._dead_letters = []
+        locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+        async def reap(held: HeldDeadLetter) -> None:
+            try:
+                await self._reap_or_store(held, locks)
+            except BusError:
+                # Retry later. Requeuing the delivery would make the broker redeliver it immediately, and waiting in
+                # `retry_publish` would block the other messages.
+                self.ctx.send_after(self._timings.retry_s, held)
+
+        async with anyio.create_task_group() as tasks:
+            for held in batch:
+                tasks.start_soon(reap, held)
+
+    async def _reap_or_store(self, held: HeldDeadLetter, locks: defaultdict[str, asyncio.Lock]) -> None:
         try:
-            await self._reap(held)
+            held.dead_letter = held.dead_letter or self._read(held.delivery)
+            async with locks[held.dead_letter.id]:  # A duplicate must find the replay of the first copy.
+                await self._reap(held, held.dead_letter)
         except BusError:
             raise
         except Exception as error:  # A retry would fail the same way, so store the raw message along with the error.
             await self._store_bytes(held, error)
 
-    async def _reap(self, held: ReapDeadLetter) -> None:
+    async def _reap(self, held: HeldDeadLetter, dead_letter: DeadLetter) -> None:
         """Process a dead letter as described in the module docstring. Raises `BusError` if a publish fails."""
         delivery = held.delivery
-        if held.dead_letter is None:
-            held.dead_letter = self._read(delivery)
-        dead_letter = held.dead_letter
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
             task = try_decode_task(delivery)
@@ -261,7 +291,7 @@ class DLQReaper(ConsumerActor):
         dead_letter.first = min(dead_letter.first, dead_letter.last)
         return dead_letter
 
-    async def _store_bytes(self, held: ReapDeadLetter, error: Exception) -> None:
+    async def _store_bytes(self, held: HeldDeadLetter, error: Exception) -> None:
         if not held.stored:
             dead_letter = unhandled(held.delivery, error, self._now(), self._worker)
             await self._store_dead_letter(dead_letter)
@@ -295,7 +325,7 @@ class DLQReaper(ConsumerActor):
 
     # -- replay by policy
 
-    async def _replay(self, held: ReapDeadLetter, dead_letter: DeadLetter) -> None:
+    async def _replay(self, held: HeldDeadLetter, dead_letter: DeadLetter) -> None:
         """Republish a dead-lettered task, or leave the dead letter unchanged if the task cannot be replayed.
 
         Raises `BusError` if a publish fails.

@@ -1,5 +1,6 @@
 """Dead letters get a result and are stored in the stream, even if the reaper crashes or the store is unavailable."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -12,7 +13,7 @@ from fogactors.core import ActorExited, ActorStarted
 from fogactors.embedded.broker.channel import MemoryDelivery
 from fogactors.embedded.broker.client import MemoryBus
 from fogactors.embedded.store.registry import local_store
-from fogactors.errors import TaskFailed, WorkerLost
+from fogactors.errors import TaskFailed, WorkerLost, leaves
 from fogactors.features.deadletters.policy import DlqConfig, DlqPolicy
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.features.deadletters.stream import UPDATE_TYPE
@@ -170,7 +171,7 @@ async def test_crash_at_any_step_loses_neither_result_nor_dead_letter(monkeypatc
         handle = await lost_task(system)
         assert (await handle.outcome(5)).state == "worker_lost"
         event = await system.recorder.wait_for(ActorExited, path=REAPER)
-        assert str(event.exit.error) == f"{when} {step}"
+        assert [str(error) for error in leaves(event.exit.error)] == [f"{when} {step}"]
         await system.recorder.wait_for(ActorStarted, path=REAPER, incarnation=2)
         await eventually(lambda: system.ready("dlq") == 0, "reaped")
         await all_done(system)
@@ -592,3 +593,18 @@ async def test_pending_results_drain_although_full_batches_time_out():
         await eventually(lambda: system.broker.depths()[RESULTS_PENDING].unsettled == count, "the deliveries")
         system.store.unavailable = False
         await eventually(lambda: len(system.store.keys("fog:result:*")) == count, "the results", timeout=60)
+
+
+async def test_dead_letters_are_stored_concurrently(monkeypatch):
+    publish_one, started = DLQReaper._publish, []
+
+    async def wait_for_the_others(self, exchange, dead_letter):
+        started.append(dead_letter.id)
+        await eventually(lambda: len(started) == 10, "the whole batch")
+        await publish_one(self, exchange, dead_letter)
+
+    monkeypatch.setattr(DLQReaper, "_publish", wait_for_the_others)
+    async with reaper_alone() as system:
+        messages = [Message(b"unreadable %d" % number) for number in range(10)]
+        await asyncio.gather(*(system.bus.publish(DLX, "failed", each) for each in messages))
+        await eventually(lambda: system.ready("dlq.parked") == 10, "parked")
