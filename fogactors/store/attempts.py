@@ -2,7 +2,7 @@
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started |
+| `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started, or 0 after a revoked claim |
 | `fog:attempt:starts:<generation>:<task id>` | set | The unfinished starts of that attempt |
 | `fog:attempt:released:<task id>:<start>` | string | A marker for a start that was released before it arrived |
 """
@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fogactors.store.results import attempt_key, result_key, starts_key
+from fogactors.store.results import FINISHED_HOPS, attempt_key, result_key, starts_key
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 
@@ -41,6 +41,7 @@ class AttemptStart(Struct, frozen=True):
         hops: The number of times that this copy has been republished.
         start: A unique ID for this delivery, in the form `<worker>:<random>`.
         is_revocable: Whether releasing this start makes the task count as never started, so that its deadline applies.
+        is_claim: Whether `mark` identifies a submission, which keeps its generation even if the start is revoked.
     """
 
     task_id: str
@@ -50,6 +51,7 @@ class AttemptStart(Struct, frozen=True):
     hops: int
     start: str = ""
     is_revocable: bool = False
+    is_claim: bool = False
 
 
 class Starts(NamedTuple):
@@ -159,6 +161,7 @@ class AttemptOperations(Operations):
             start=start.start,
             ttl_ms=ttl_ms(LATE_START_S),
             is_revocable=start.is_revocable,
+            previous=f"{start.attempt - 1} {FINISHED_HOPS} {start.mark}" if start.is_claim else "",
         )
 
 

@@ -265,7 +265,21 @@ async def test_cancellation_applies_unless_it_names_another_submission(store, ca
     assert await claim(store, start="n1:a") == reply
 
 
+async def claim_and_revoke(store, **changes):
+    await claim(store, start="n1:a", **changes)
+    await store.release_start(replace(COPY, start="n1:a", is_revocable=True, is_claim=True, **changes))
+
+
 async def test_revoked_claim_allows_another_start(store):
-    await claim(store, start="n1:a")
-    await store.release_start(replace(COPY, start="n1:a", is_revocable=True))
+    await claim_and_revoke(store)
     assert await claim(store, start="n2:b") == ("claimed", 0)
+
+
+async def test_revoked_first_claim_does_not_count_as_a_start(store):
+    await claim_and_revoke(store, attempt=1)
+    assert not (await store.count_starts(replace(COPY, attempt=1))).has_started
+
+
+async def test_revoked_claim_keeps_its_generation_from_other_submissions(store):
+    await claim_and_revoke(store)
+    assert await claim(store, start="n2:b", mark="other") == ("taken", 1)

@@ -174,7 +174,7 @@ class CrashCounter:
         """Register an attempt only if it has never started. See `Store.claim_attempt`."""
         if self._store.is_unavailable:
             return None
-        start = replace(self._start_of(held), is_revocable=True)
+        start = replace(self._start_of(held), is_revocable=True, is_claim=True)
         self._registered[held] = start
         reply = await self._store.claim_attempt(start, held.limit_s)
         if reply is not None and reply[0] != "claimed":

@@ -18,7 +18,7 @@ if not known_mark and finished >= generation and not is_cancelled then
 end
 known_attempt = tonumber(known_attempt) or 0
 if known_attempt > attempt then return {'finished', generation} end
-if finished == generation or (finished > generation and known_mark == nil) then
+if finished == generation or (finished > generation and known_attempt == 0) then
   -- The result may belong to another submission that failed before it claimed a generation.
   if result.submission == mark or is_cancelled then return {'finished', generation} end
 end

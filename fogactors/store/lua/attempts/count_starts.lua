@@ -4,5 +4,7 @@
 --- @args copy
 
 if redis.call('TYPE', attempt_key).ok ~= 'string' then return -1 end
-if redis.call('GET', attempt_key) ~= copy or redis.call('TYPE', starts_key).ok ~= 'set' then return 0 end
+local known = redis.call('GET', attempt_key)
+if string.sub(known, 1, 2) == '0 ' then return -1 end
+if known ~= copy or redis.call('TYPE', starts_key).ok ~= 'set' then return 0 end
 return redis.call('SCARD', starts_key)
