@@ -28,6 +28,7 @@ from fogactors.store.results import ResultOperations
 from fogactors.store.sites import SiteStore
 from fogactors.store.statuses import StatusStore
 from fogactors.store.transport import Notifications, Operations, Transport
+from fogactors.util.entropy import jittered
 from fogactors.wire.calls import BAD_VALUE
 
 T = TypeVar("T", bound=Struct)
@@ -140,7 +141,7 @@ class Store(
                         with suppress(*BAD_VALUE):
                             receive(decode(payload))
             on_lost()
-            await anyio.sleep(retry_s)
+            await anyio.sleep(jittered(retry_s))
 
 
 class FeatureStore(Operations):

@@ -22,6 +22,8 @@ NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
 _VERSION: Final = tuple(map(int, redis.__version__.split(".")[:2]))
 LOCKS_POOL_WHILE_CONNECTING: Final = (5, 3) <= _VERSION < (7, 2)
 """Whether `ConnectionPool.get_connection` lets one slow handshake delay all requests (redis-py issue 3692)."""
+POOL_ARGUMENTS: Final = ("_",) if _VERSION < (5, 3) else ()
+"""The arguments of `ConnectionPool.get_connection`. Earlier versions require a command name, which they ignore."""
 
 _HAS_CHECK_HEALTH: Final = hasattr(Connection, "connect_check_health")
 _CONNECT: Final = "connect_check_health" if _HAS_CHECK_HEALTH else "connect"

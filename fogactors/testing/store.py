@@ -12,7 +12,7 @@ from msgspec import json
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.features.actors import store as actors
 from fogactors.store.holds import holder_key
-from fogactors.store.idempotency import claim_key
+from fogactors.store.idempotency import SHARD_PREFIX, claim_key, compact_location
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key
 from fogactors.store.scripts import find_script
@@ -99,6 +99,11 @@ class KitKeyspace(Keyspace):
             locks = [_LOCK + key] if key else self.keys(f"{_LOCK}*")
             for lock in locks:
                 self.execute("DEL", lock)
+            if key:
+                self.execute("HDEL", *compact_location(key))
+            else:
+                for shard in self.keys(f"{SHARD_PREFIX}*"):
+                    self.execute("DEL", shard)
 
         names = [key] if key else self._suffixes(prefix)
         for name in names:
@@ -128,11 +133,10 @@ class KitKeyspace(Keyspace):
                 return 0
             case [b"EVALSHA", sha, *_] if (_name_of(sha) or "").startswith("actors/"):
                 self._age_actor_keys()
-                self._skew_s = self._skipped_s()
-                try:
-                    return super().execute(*command)
-                finally:
-                    self._skew_s = 0.0
+                return self._execute_with_skipped_time(command)
+            case [b"EVALSHA", sha, _, key] if (_name_of(sha) or "").startswith("idempotency/"):
+                self._age(key.decode())
+                return self._execute_with_skipped_time(command)
             case [b"EVALSHA", sha, key_count, key] if int(key_count):
                 self._age(key.decode())
                 if key.startswith(claim_key("").encode()):
@@ -143,6 +147,13 @@ class KitKeyspace(Keyspace):
                 return reply
             case _:
                 return super().execute(*command)
+
+    def _execute_with_skipped_time(self, command: tuple[Argument, ...]) -> Any:
+        self._skew_s = self._skipped_s()
+        try:
+            return super().execute(*command)
+        finally:
+            self._skew_s = 0.0
 
     def _after_acquire(self, command: tuple[Argument, ...], reply: Any) -> Any:
         """If a task must wait for a rate limit, either skip the wait and repeat the command, or record the wait."""
@@ -156,7 +167,7 @@ class KitKeyspace(Keyspace):
         return reply
 
     def _time(self) -> list[bytes]:
-        """Return the reply to `TIME`. Within an actor script, it includes the skipped time."""
+        """Return the reply to `TIME`. In scripts for actors and idempotency keys, it includes the skipped time."""
         if not self._skew_s:
             return super()._time()
         now_us = round((self.database.now + self._skew_s) * 1e6)

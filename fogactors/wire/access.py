@@ -189,7 +189,7 @@ _EXECUTE: Final = (
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
 _DELAY: Final = "~fog:delayed +pttl +zcard +zcount +zscore +pexpire +unlink +zadd +zremrangebyrank"
 """The commands for the due times of delayed tasks. None of them can list task IDs."""
-_CLAIM: Final = "~fog:once:* +get +type +set"
+_CLAIM: Final = ("~fog:once:* +get +set", "~fog:keys:* +hget +hset +hsetnx +pexpire +pttl +unlink")
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
@@ -207,7 +207,7 @@ _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL, CANCELLATIONS),
     read=(REPLIES,),
     control=True,
-    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _DELAY, "~fog:status:* +get"),
+    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, *_CLAIM, _DELAY, "~fog:status:* +get"),
 )
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
@@ -229,6 +229,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:budget:* +pexpire +pttl",
             "~fog:attempt:* +get +scard +set +type",
             "~fog:budget:ledger +zrange",
+            "~fog:keys:* +hgetall +hdel +unlink",
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:history:limits +hset",
             # The reaper replaces the shared keys that have the wrong type. See `fogactors.store.damage`.
@@ -298,7 +299,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         declares=(EVENTS_PREFIX, LIVE_PREFIX),
         redis=(
             _SCRIPTS,
-            "~fog:once:@event:* +get +type +set",
+            "~fog:once:@event:* +get +set",
             "~fog:sites:subscriptions +smembers +sadd",
             _REPORT_DAMAGE,
             *_BUDGET,

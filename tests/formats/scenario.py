@@ -4,6 +4,7 @@ import json
 import operator
 import traceback
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from fogactors import File, chain, gather
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.runtime.connect import Clients
 from fogactors.service.connection import hosting
+from fogactors.store import Store
 from fogactors.store.damage import DamageReport
 from fogactors.store.groups import CLUSTER_MASTER, PAUSED_QUEUES
 from fogactors.store.sites import Enrollment
@@ -40,6 +42,7 @@ def write_data(target: Path, *, sync: bool = False) -> None:
             grants: dict[str, Any] = {"runs": ("cams",), "submits": ("shop",), "publishes": ("shop.#",)}
             await center.clients.store.sites.write(Enrollment(name=SITE, key="secret", **grants))
             ids = await _finish_work(app)
+            ids |= await _claim_compact_key(app, center.clients.store)
             center.journal.merge_redo_log()  # The remaining changes are only in the redo log.
             ids |= await _start_work(app)
             async with system.site(root, sync):
@@ -77,6 +80,16 @@ async def _finish_work(app: SimpleNamespace) -> dict[str, str]:
     await app.ping.call()
     await app.shop.schedules.add("added", app.echo.call("scheduled"), seconds=DELAY_S)
     return {"once": once.id, "failed flow": failed_flow.id}
+
+
+async def _claim_compact_key(app: SimpleNamespace, store: Store) -> dict[str, str]:
+    """Submit a task while the store seems to hold many idempotency keys."""
+    count = partial(store.transport.command, "count keys", "HINCRBY", "fog:budget:usage", "idempotency_keys")
+    await count(20 << 20)
+    handle = await app.echo.options(idempotency_key="compact").submit("compact")
+    await count(-20 << 20)
+    await handle.outcome(10)
+    return {"compact": handle.id}
 
 
 async def _start_work(app: SimpleNamespace) -> dict[str, str]:

@@ -114,6 +114,8 @@ async def test_retry_reuses_saved_step(app: App):
 async def test_duplicates_are_detected(app: App):
     assert (await app.echo.options(idempotency_key="order").submit("again")).id == app.ids["once"]
     assert (await app.unique.submit("unique")).id == app.ids["unique"]
+    if "compact" in app.ids:  # Version 0.3 has no compact records.
+        assert (await app.echo.options(idempotency_key="compact").submit("again")).id == app.ids["compact"]
 
 
 @resumed

@@ -41,6 +41,7 @@ local function on_virtual_clock(call, now, info)
     local unit = name == 'SET' and ({PX = 1, EX = 1000})[args[#args - 1]]
     if unit and tonumber(args[#args]) > 0 then args[#args - 1], args[#args] = 'PXAT', now + args[#args] * unit end
     local reply = call(name, unpack(args))
+    if name == 'PUBLISH' and type(reply) == 'number' then return 0 end -- Do not count the mirror's subscription.
     if name == 'XTRIM' and call('XLEN', args[1]) == 0 then call('DEL', args[1]) end
     return reply
   end

@@ -27,7 +27,7 @@ from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.actors.store import ActorStore, Batch, HostStep, Replies, TurnReport, reply_channel
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
-from fogactors.features.flows.store import FlowStore
+from fogactors.features.flows.store import FlowStore, take_follow_up
 from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.schedules.store import ScheduleStore
@@ -36,6 +36,7 @@ from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
 from fogactors.store.budget import Backpressure
 from fogactors.store.client import FeatureStore
 from fogactors.store.damage import DamageReport
+from fogactors.store.idempotency import SHARD_PREFIX, compact_location
 from fogactors.store.loss import DataLoss, marked_flow_id
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sites import Enrollment
@@ -97,6 +98,7 @@ GUARDED = [
     FlowNode(number=-2, after=1),
     FlowNode(number=2, handler=-1, after=-2, slot=END),
 ]
+TAKE_STEPS = [(0, take_follow_up(FLOW, 2, 60, lambda _: None))]
 RETURNED = [FlowNode(number=3, parent=1, after=-3, slot="1:0")]
 
 name, task, flow = one("a", "é b"), one("a-1", "é-2"), one(FLOW)
@@ -154,6 +156,7 @@ dead_letter = st.builds(
 update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
 status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"), st.booleans())
 schedule_id = one("s/a", "s/b", "t/a")
+wake_time = seconds.map(lambda at: stored("", "", at).wake.timestamp())
 marked_flow = one(-1, 0, 2, 500).map(lambda after_s: marked_flow_id("a-1", (Mirror.START_S + after_s) * 10**6))
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
 sequence = small.map(lambda number: Mirror.START_S * 10**6 + number)
@@ -227,6 +230,7 @@ FEATURES = [
     *(
         [
             call("flows.add", head, one(nodes, nodes[:1], nodes[1:]), seconds),
+            call("flows.add_and_take", head, one(nodes, nodes[:1], nodes[1:]), seconds, count, seconds),
             call("flows.take", flow, count, seconds),
             call("flows.take", flow, count, seconds, one(WindowTurn(FLOW, "q", 1))),
             call("flows.release", one("q"), sequence, count, seconds, count),
@@ -241,7 +245,7 @@ FEATURES = [
             call("flows.results", flow, one(-1, 0, 1), small),
             call("flows.steps", flow, one(1, 2)),
             call("record", results(step, "succeeded", "failed")),
-            call("record_new", st.lists(results(step, "succeeded"), max_size=2)),
+            call("record_new", st.lists(results(step, "succeeded"), max_size=2), follow_ups=one([], TAKE_STEPS)),
             call("cancel", results(step | flow, "cancelled")),
         ]
         for nodes in (CHAIN, GATHER)
@@ -263,8 +267,10 @@ FEATURES = [
         call("record", results(step, "failed", "succeeded")),
     ],
     [
-        call("claim", name, task, ttl_s=seconds),
-        call("confirm", name, task, ttl_s=seconds),
+        call("claim", name, task, ttl_s=seconds | one(3600)),
+        call("confirm", name, task, ttl_s=seconds | one(3600)),
+        call("transport.execute", one("HSET"), one("fog:budget:usage"), one("idempotency_keys"), one(200_000)),
+        call("sweep_keys", one(int(compact_location("a")[0].removeprefix(SHARD_PREFIX)))),
         call("claim_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
         call("confirm_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
         call("steps.put", task, name, one("1", '"é"'), seconds),
@@ -406,7 +412,9 @@ FEATURES = [
     [
         call("schedules.swap", schedule_id, one("", "a"), st.builds(stored, schedule_id, name, seconds) | st.none()),
         call("schedules.get", schedule_id),
-        call("schedules.upcoming", one("s"), seconds.map(lambda at: stored("", "", at).wake.timestamp()), count),
+        call("schedules.get_many", st.lists(schedule_id, max_size=2)),
+        call("schedules.claim", one("s"), st.lists(schedule_id, max_size=2), wake_time, count),
+        call("schedules.upcoming", one("s"), wake_time, count),
         call("schedules.ids", one("", "s/a"), count),
         call("schedules.failing", count),
         call("schedules.revisions", one("s", "t"), count),

@@ -39,6 +39,7 @@ from fogactors.features.messaging.event import (
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.features.messaging.subscriber import Deduplicator, Subscription, child
 from fogactors.store.connect import close_store, create_store
+from fogactors.store.idempotency import EVENT_PREFIX
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.index import Holder
@@ -327,7 +328,7 @@ class EventBus(Connected, EventBusOptions):
 
     def _deduplicator(self, queue: str) -> Deduplicator:
         """Create a subscription's record of handled events. Only a durable queue's record is shared."""
-        name = f"@event:{queue}"
+        name = EVENT_PREFIX + queue
         if not queue:
             return Deduplicator(name, self.dedup_window_s)
         until = None

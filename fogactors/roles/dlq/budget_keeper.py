@@ -17,8 +17,10 @@ from fogactors.errors import StoreError
 from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.client import read_backlogs
 from fogactors.roles.base import RoleContext
+from fogactors.store.idempotency import SHARDS
 from fogactors.store.nodes import MAX_LOST
 from fogactors.store.timeouts import RequestTimeout
+from fogactors.util.entropy import new_rng
 from fogactors.wire.messages import ActorCounts, LimitBacklog, NodeState, StoreMemory
 
 MAX_ACTOR_TYPES: Final = 500
@@ -96,6 +98,8 @@ class BudgetKeeper(Actor[None]):
         self._interval_s = context.timings.budget_s
         self._is_evicting = False
         self._has_unheld_results = False
+        # Start at a random shard, so that a reaper that restarts often still sweeps every shard.
+        self._next_shard = new_rng().randrange(SHARDS)
 
     async def on_start(self) -> None:
         self.ctx.send_after(0.0, None)
@@ -113,6 +117,7 @@ class BudgetKeeper(Actor[None]):
                 await self._check_nodes()
                 types, _ = await ActorInspection(self._store).summary()
                 self.ctx.emit(ActorsMeasured(dict(islice(types.items(), MAX_ACTOR_TYPES))))
+                self._next_shard = await self._store.sweep_keys(self._next_shard)
         self.ctx.send_after(self._interval_s, None)
 
     async def _check_nodes(self) -> None:

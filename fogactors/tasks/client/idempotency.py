@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.store import Claim, Store
 from fogactors.store.idempotency import KeyRequest
-from fogactors.util.clock import loop_time
+from fogactors.util.entropy import jittered
 from fogactors.util.timings import Timings
 from fogactors.wire.messages import TaskMessage
 
@@ -29,7 +29,8 @@ IDEMPOTENCY_TTL_S: Final = 86_400.0
 KEY_LIMIT: Final = 200
 """The maximum length of a key, in characters."""
 POLL_S: Final = 0.05
-"""How often to check whether another submitter has confirmed its claim, in seconds."""
+MAX_POLL_S: Final = 0.2
+"""The first and the longest pause between checks whether another submitter has confirmed its claim, in seconds."""
 
 
 class IdempotencyKeys:
@@ -99,13 +100,17 @@ class IdempotencyKeys:
         def is_settled(claim: Claim) -> bool:
             return claim.confirmed or claim.task_id in own_ids
 
-        deadline = loop_time() + self._timings.claim_wait_s
+        # Only the pauses count toward the timeout, because a slow store also delays the other submitter.
+        remaining_s = self._timings.claim_wait_s
+        pause_s = POLL_S
         while True:
             claims |= await self._claim(pending.values())
             pending = {key: task for key, task in pending.items() if not is_settled(claims[key])}
-            if not pending or loop_time() >= deadline:
+            if not pending or remaining_s <= 0:
                 return [claims[key] for key in keys]
-            await anyio.sleep(POLL_S)
+            await anyio.sleep(min(pause_s, remaining_s))
+            remaining_s -= pause_s
+            pause_s = min(2 * pause_s, MAX_POLL_S)
 
     async def confirm_many(self, tasks: Sequence[TaskMessage]) -> None:
         """Confirm the claims of tasks that have been published. Raises `StoreError`."""
@@ -144,7 +149,7 @@ class IdempotencyKeys:
                 del self._unconfirmed[claim]
             if not self._unconfirmed:
                 self._has_unconfirmed = anyio.Event()
-            await anyio.sleep(self._timings.retry_s)
+            await anyio.sleep(jittered(self._timings.retry_s))
 
 
 def check_key(task: TaskMessage) -> None:

@@ -1,5 +1,7 @@
 """An idempotency key creates only one task, even if a submitter crashes."""
 
+import asyncio
+
 import anyio
 import pytest
 
@@ -9,7 +11,7 @@ from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store import done_channel
+from fogactors.store import Store, done_channel
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy
@@ -276,3 +278,21 @@ async def test_invalid_key_is_rejected(key):
         shop = await shops.shop()
         with raises(TaskDefinitionError, "idempotency_key", 1, 200):
             await shop.submit(tasks.note.options(idempotency_key=key), "a")
+
+
+@virtual
+async def test_slow_store_does_not_make_a_concurrent_duplicate_publish_again(monkeypatch):
+    def delayed(method, delay_s):
+        async def call(*args):
+            await anyio.sleep(delay_s)
+            return await method(*args)
+
+        return call
+
+    monkeypatch.setattr(Store, "claim_many", delayed(Store.claim_many, 2))
+    monkeypatch.setattr(Store, "confirm_many", delayed(Store.confirm_many, 3))
+    async with Shops() as shops:
+        submitters = [await shops.shop(), await shops.shop()]
+        first, second = await asyncio.gather(*(each.submit(ORDER_7, "once") for each in submitters))
+        assert first.id == second.id
+        assert shops.broker.depths()["tasks.normal"].ready == 1

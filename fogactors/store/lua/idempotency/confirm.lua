@@ -2,11 +2,11 @@
 
 --- @include idempotency/_claims
 
-for i, key in ipairs(claim_keys) do
-  local id, ttl, holder = task_ids[i], ttls_ms[i], holder_of(key)
+ignore_memory_limit()
+for i, id in ipairs(task_ids) do
+  local _, holder, is_compact = read_claim(i)
   if not holder or holder == id then
-    ignore_memory_limit()
-    redis.call('SET', key, 'c:' .. id, 'PX', ttl)
-    if not holder then count(key, id, ttl) end
+    local bytes = write_claim(i, 'c:' .. id, is_compact)
+    if not holder then charge('idempotency_keys', bytes, ttls_ms[i]) end
   end
 end
