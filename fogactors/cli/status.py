@@ -20,7 +20,7 @@ from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.ops.formats import count_of, memory_text, size_text
 from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.queues import unfolded
-from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
+from fogactors.ops.status import BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, read_status
 from fogactors.runtime.observe.terminal import create_console
 from fogactors.store.replication import Member
 from fogactors.util.text import printable
@@ -115,17 +115,24 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
     if snapshot.store.payloads and snapshot.store.payloads.size:
         yield "payloads", size_text(snapshot.store.payloads.size)
     if snapshot.letters:
-        last = snapshot.letters.last
-        if last:
-            count = count_of(snapshot.letters.count, "dead letter")
-            yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago"
-        else:
-            yield "dlq", "no dead letters"
+        yield "dlq", _dead_letters(snapshot, snapshot.letters)
         for entry in snapshot.letters.errors:
             subject = entry.name or entry.queue
             yield "error", f"{age(entry.last, snapshot.at)} ago, {subject}: {entry.error or entry.reason}"
     if snapshot.processes is not None and not snapshot.processes:
         yield "workers", "no heartbeats found"
+
+
+def _dead_letters(snapshot: SystemStatus, letters: DeadLetterSummary) -> str:
+    queued = snapshot.queued_dead_letters
+    if not (letters.count or queued):
+        return "no dead letters"
+    text = count_of(letters.count + queued, "dead letter")
+    if queued:
+        text += f" ({queued:,} still queued)"
+    if letters.last:
+        text += f", most recent {age(letters.last.last, snapshot.at)} ago"
+    return text
 
 
 def _broker(broker: BrokerStatus) -> str:
@@ -138,9 +145,13 @@ def _broker(broker: BrokerStatus) -> str:
 
 
 def _store(store: StoreStatus) -> str:
+    if store.error and store.is_overloaded:
+        return f"{store.address}: overloaded"
     if store.error:
         return f"{store.address}: unavailable"
     writes = "NOT writable" if store.write_error else "writable"
+    if store.is_overloaded and not store.write_error:
+        writes = "overloaded"
     return _list((f"{store.kind} at {store.address}", store.role or "", writes))
 
 

@@ -6,6 +6,8 @@ Workers may already be using the target store, so its existing values take prece
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -20,6 +22,7 @@ from fogactors.features.schedules.store import Schedule, ScheduleStore
 from fogactors.store.client import Store
 from fogactors.store.groups import PLACEMENTS
 from fogactors.store.holds import holder_key
+from fogactors.store.idempotency import SHARD_PREFIX
 from fogactors.store.results import CANCELLED
 from fogactors.store.statuses import DELAYED
 from fogactors.wire.codec import decode
@@ -54,6 +57,7 @@ def copy_plan(
             read("ZRANGE", DELAYED, source.database.now * 1000, "inf", "BYSCORE"),
         ),
         "idempotency keys": (copier.copy_key, read("KEYS", "fog:once:*")),
+        "groups of compact idempotency keys": (copier.copy_shard, read("KEYS", f"{SHARD_PREFIX}*")),
         "keys of unfinished unique tasks": (copier.copy_key, read("KEYS", "fog:unique:*")),
         "schedules": (copier.copy_schedule, read("KEYS", "fog:schedule:state:*")),
         "tasks with steps": (copier.copy_key, read("KEYS", "fog:steps:*")),
@@ -90,6 +94,19 @@ class _Copier:
                 if field:  # Skip the unnamed field, which holds the size counted by the source's memory budget.
                     await self._write("HSETNX", key, field, content)
             await self._write("PEXPIRE", key, ttl_ms, "NX")
+
+    async def copy_shard(self, key: bytes) -> None:
+        """Copy the compact records of idempotency keys, and convert their expiry times."""
+        ttl_ms = self._read("PTTL", key)
+        writes: list[Awaitable[int]] = []
+        for digest, record in self._source.database.collection("hash", key).fields.items():
+            expires_s, _, claim = record.partition(b" ")
+            if expires_s.isdigit():
+                converted = b"%d %b" % (math.ceil(int(expires_s) + self._source.offset_s), claim)
+                writes.append(self._write("HSETNX", key, digest, converted))
+        await asyncio.gather(*writes)
+        if ttl_ms > 0 and await self._write("PTTL", key) < ttl_ms:
+            await self._write("PEXPIRE", key, ttl_ms)
 
     async def copy_timed_member(self, key: str, member: bytes) -> None:
         """Copy a member of a sorted set whose scores are times in milliseconds."""

@@ -240,15 +240,16 @@ def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[Queue
 
 
 async def with_current_reaper(report: Queues, bus: Bus) -> Queues:
-    """Query the broker directly when the dead letter queue appears to have no consumer. Raises `BusError`.
+    """Query the broker directly for the state of the dead letter queue. Raises `BusError`.
 
-    The management API's statistics are several seconds old, so they omit a reaper that has just started.
+    The management API's statistics are several seconds old, so they omit a reaper that has just started, and would
+    count dead letters that are already in the index.
     """
     queues = list(report.queues)
     for index, queue in enumerate(report.queues):
-        if queue.name == DLQ and not queue.consumers:
+        if queue.name == DLQ:
             info = await bus.inspect(DLQ)
-            queues[index] = replace(queue, consumers=info.consumers)
+            queues[index] = replace(queue, consumers=info.consumers, ready=info.ready)
     return replace(report, queues=tuple(queues))
 
 

@@ -27,6 +27,7 @@ from fogactors.errors import (
     StoreError,
     StoreRejected,
     StoreUnavailable,
+    StoreUnreachable,
     leaves,
 )
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
@@ -44,8 +45,9 @@ from fogactors.store.loss import DataLoss
 from fogactors.store.nodes import merged
 from fogactors.store.replication import Replication
 from fogactors.tasks.payloads.index import PayloadIndex, PayloadUsage
-from fogactors.util.clock import utc_now
+from fogactors.util.clock import loop_time, utc_now
 from fogactors.wire.messages import Heartbeat, NodeState, SiteReport, StoreMemory
+from fogactors.wire.topology import DLQ
 
 CONNECT_S: Final = 3.0
 """The broker connection timeout in seconds.
@@ -54,6 +56,11 @@ It is shorter than `[bus] boot_wait_s`, because a user is waiting for the output
 """
 READ_S: Final = 60.0
 """The timeout in seconds for reading everything from one server."""
+SLOW_STORE_S: Final = 1.0
+"""The response time in seconds at which the store counts as overloaded."""
+SUSPICIOUS_S: Final = 0.3
+"""The time in seconds for reading the store above which its response time is measured."""
+PROBE_PAUSE_S: Final = 0.15
 REUSE_FOR: Final = timedelta(minutes=5)
 """The period during which later snapshots reuse the data that is expensive to read."""
 LAST_ERRORS: Final = 3
@@ -103,6 +110,7 @@ class StoreStatus(Struct, kw_only=True):
         kind: The server's name and version.
         error: The reason why the store is unreachable, or an empty string.
         write_error: The reason why the store rejects writes, or an empty string.
+        response_s: The store's response time in seconds. It is measured only if reading the status was slow.
         role: The replication role that Redis reports: `master` or `slave`.
         replicas: The number of replicas that are connected to Redis.
         used_mb: The memory in use, in MiB.
@@ -120,6 +128,7 @@ class StoreStatus(Struct, kw_only=True):
     kind: str = ""
     error: str = ""
     write_error: str = field(default="", name="refusal")
+    response_s: float = 0.0
     role: str | None = None
     replicas: int | None = None
     used_mb: float | None = None
@@ -131,6 +140,11 @@ class StoreStatus(Struct, kw_only=True):
     data_loss: DataLoss | None = None
     payloads: PayloadUsage | None = None
     damage: Damage | None = None
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the store replies, but too slowly for the timeouts of workers."""
+        return self.response_s >= SLOW_STORE_S
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):
@@ -177,6 +191,12 @@ class SystemStatus(Struct, kw_only=True):
     certificates: tuple[Certificate, ...] = ()
     unchecked: dict[str, str] = {}
     fully_read_at: datetime | None = None
+
+    @property
+    def queued_dead_letters(self) -> int:
+        """The number of dead letters that the reaper has not stored yet. `letters` does not include them."""
+        queues = self.queues.queues if self.queues else ()
+        return sum(queue.ready for queue in queues if queue.name == DLQ)
 
     @property
     def expired_certificates(self) -> list[Certificate]:
@@ -332,6 +352,7 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 
 async def _read_store(clients: Clients, status: SystemStatus, before: SystemStatus | None) -> None:
     """Query the store, and set the fields of `status` that are derived from it."""
+    started = loop_time()
     try:
         store = await clients.open_store(allow_unsafe=True)
         status.at = store.clock.now()
@@ -340,11 +361,15 @@ async def _read_store(clients: Clients, status: SystemStatus, before: SystemStat
             _describe_redis(status.store, info)
     except StoreUnavailable as error:
         status.store.error = str(error)
+        if clients.store.round_trip.sampled_at > started:  # The store has replied during the handshake.
+            status.store.response_s = round(loop_time() - started, 3)
         return
+    has_write_timed_out = False
     try:
         await store.check_writable()
     except StoreUnavailable as error:
         status.store.write_error = str(error)
+        has_write_timed_out = isinstance(error, StoreUnreachable)
     with _checking(status, "memory"):
         status.store.memory = await store.budget.usage()
     with _checking(status, "payloads"):
@@ -362,6 +387,26 @@ async def _read_store(clients: Clients, status: SystemStatus, before: SystemStat
         await _read_nodes(store, status)
     with _checking(status, "dead letters"):
         status.letters = await _read_dead_letters(store, before.letters if before else None)
+
+    if loop_time() - started >= SUSPICIOUS_S:
+        status.store.response_s = await _measure_response(store)
+    if has_write_timed_out and status.store.is_overloaded:  # If only writes were slow, the disk may have stalled.
+        status.unchecked["writes"] = status.store.write_error
+        status.store.write_error = ""
+
+
+async def _measure_response(store: Store) -> float:
+    """Return the seconds that the faster of two requests takes, so that a single stall does not count."""
+    durations: list[float] = []
+    for _ in range(2):
+        await anyio.sleep(PROBE_PAUSE_S)  # A throttled store replies in bursts.
+        sent_at = loop_time()
+        with suppress(StoreError):
+            await store.read_clock()
+        durations.append(loop_time() - sent_at)
+        if durations[-1] < SLOW_STORE_S:
+            break
+    return round(min(durations), 3)
 
 
 async def _read_nodes(store: Store, status: SystemStatus) -> None:

@@ -75,6 +75,17 @@ async def test_values_are_copied_with_their_remaining_ttl(target, raw):
     await assert_filled(target, raw, "source", 1000)
 
 
+async def test_compact_idempotency_keys_are_copied(target):
+    source = Keyspace()
+    source.execute("HSET", "fog:budget:usage", "idempotency_keys", 20 << 20)
+    await local_store(source).claim("key", "first", ttl_s=86_400)
+    assert source.execute("KEYS", "fog:once:*") == []
+    for copy, items in copy_plan(source, target).values():
+        for item in items:
+            await copy(item)
+    assert await target.claim("key", "second", ttl_s=1) == Claim("first", confirmed=False)
+
+
 async def test_existing_values_and_their_ttl_take_precedence(target, raw):
     await fill(target, "target", 5000)
     await copy_to(target)

@@ -200,6 +200,24 @@ def test_waiting_flow_results_are_reported_with_their_fix():
     assert line == Mentions("store_flow_backpressure", "waiting for memory", "fogactors flow list", "maxmemory")
 
 
+def test_idempotency_keys_are_reported_at_half_of_their_share():
+    limits = {"idempotency_keys": 100 * MIB}
+    assert with_memory(kinds={"idempotency_keys": 49 * MIB}, limits=limits) == []
+    [line] = with_memory(kinds={"idempotency_keys": 50 * MIB}, limits=limits)
+    assert line == Mentions("store_share_half_full", "unique_s")
+
+
+@pytest.mark.parametrize("error", ["", "Redis did not reply within 3 s"])
+def test_slow_store_is_reported_as_overloaded_instead_of_unavailable(error):
+    assert told(store=replace(WELL.store, response_s=1.5, error=error)) == [Mentions("store_overloaded", "1.5 s")]
+
+
+def test_dead_letter_count_includes_queued_dead_letters(capsys):
+    snapshot = replace(WELL, queues=Queues(queues=(replace(REAPED, ready=1200),)))
+    create_console().print(view(snapshot))
+    assert "1,200 dead letters (1,200 still queued)" in capsys.readouterr().out
+
+
 def test_eviction_policy_is_reported():
     assert told(store=replace(WELL.store, eviction="allkeys-lru")) == [Mentions("store_eviction", "noeviction")]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from urllib.parse import quote
 
 import anyio
@@ -21,6 +22,7 @@ from tests.support.errors import Mentions
 from tests.support.fog import Fog, Services, apply_topology, connected, open_store
 from tests.support.own import Own
 from tests.support.polling import eventually
+from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -102,6 +104,14 @@ async def test_status_reports_results_waiting_to_be_stored(alone):
         await bus.publish(RESULTS, RESULTS_PENDING, Message(b"{}"))
         await see(alone.services, ("results_pending", 1))
         await bus.purge(RESULTS_PENDING)
+
+
+async def test_slow_store_is_reported_as_overloaded(own):
+    async with TcpProxy.to_url(own.services.redis_url) as proxy:
+        proxy.link.round_trip_s = 1.1
+        problems = await found(replace(own.services, redis_url=proxy.url))
+    assert Mentions("store_overloaded") in problems
+    assert Mentions("store_unavailable") not in problems
 
 
 async def test_memory_alarm_is_reported(own):

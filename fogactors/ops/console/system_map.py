@@ -176,7 +176,9 @@ def _broker_cards(snapshot: SystemStatus, leader: str | None) -> list[Card]:
 def _store_cards(snapshot: SystemStatus) -> list[Card]:
     store = snapshot.store
     primary = Card(store.kind or "Store", lines=[store.address])
-    if store.error:
+    if store.is_overloaded:
+        primary.mark("warning", "overloaded")
+    elif store.error:
         primary.mark("down", "unavailable")
     if store.write_error:
         primary.mark("down", "cannot write")

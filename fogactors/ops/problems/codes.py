@@ -65,6 +65,7 @@ WarningCode = Literal[
     "broker_data_archived",
     "replica_missing",
     # Store
+    "store_overloaded",
     "store_replica_down",
     "store_no_replica",
     "store_sentinel_down",
@@ -73,6 +74,7 @@ WarningCode = Literal[
     # Store memory
     "store_eviction",
     "store_nearly_full",
+    "store_share_half_full",
     "store_evicting",
     "store_results_not_held",
     "payloads_evicted",

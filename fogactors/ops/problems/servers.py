@@ -47,9 +47,12 @@ def _owners(certificates: list[Certificate]) -> str:
 def check_completeness(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.unchecked:
         first_reason, *_ = snapshot.unchecked.values()
+        fix = "check [bus] management_url, and that this user has the permissions of the operator or metrics-sink role"
+        if snapshot.store.is_overloaded:
+            fix = "run `fogactors status` again when the store is no longer overloaded"
         yield Problem(
             "status_incomplete",
             f"cannot check {', '.join(snapshot.unchecked)}: {first_reason}",
             "Any problems that these checks would detect are not reported.",
-            "check [bus] management_url, and that this user has the permissions of the operator or metrics-sink role",
+            fix,
         )

@@ -21,7 +21,7 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     ),
     "idempotency_keys": (
         "submissions with a new key are rejected, and events are deduplicated only within each process",
-        "lower unique_s or [store] idempotency_ttl_s",
+        "set a shorter unique_s on the most frequent tasks, lower [store] idempotency_ttl_s",
     ),
     "steps": ("tasks are requeued at their first step", "replay or purge dead letters, lower [store] step_ttl_s"),
     "held_results": (
@@ -44,7 +44,9 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
 def check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
     impact = f"Tasks still run, but their results are held in {RESULTS_PENDING} until the store recovers."
-    if store.error:
+    if store.is_overloaded:
+        yield _overloaded(store)
+    if store.error and not store.is_overloaded:
         fix = START_UP if store.kind == UP else "redis-cli ping    (on its machine)"
         yield Problem("store_unavailable", store.error, impact, fix)
     elif "READONLY" in store.write_error or (store.write_error and store.role == "slave"):
@@ -57,6 +59,18 @@ def check_store(snapshot: SystemStatus) -> Iterator[Problem]:
         section = "replication" if "replicas" in store.write_error else "persistence"
         fix = f"redis-cli INFO {section}"
         yield Problem("store_unwritable", f"the store rejects writes: {store.write_error}", impact, fix)
+
+
+def _overloaded(store: StoreStatus) -> Problem:
+    fix = "redis-cli SLOWLOG GET 10    (and check the CPU, the disk and the network of its machine)"
+    if store.kind == UP:
+        fix = "check the CPU and the disk of the machine, and lower --concurrency"
+    return Problem(
+        "store_overloaded",
+        f"the store at {store.address} is overloaded: requests take {store.response_s:.1f} s or longer",
+        f"Tasks finish more slowly, and some results may be held in {RESULTS_PENDING} until the load decreases.",
+        fix,
+    )
 
 
 def check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -117,14 +131,19 @@ def _check_shares(store: StoreStatus, memory: StoreMemory) -> Iterator[Problem]:
         if kind == "flows" and memory.has_flow_backpressure:
             continue
         size = memory.kinds[kind]
-        if not size or size < NEAR * limit:
+        if not size:
             continue
         if size >= limit:
             code = "store_share_full"
             verb = "reached"
-        else:
+        elif size >= NEAR * limit:
             code = "store_share_nearly_full"
             verb = "nearly reached"
+        elif size >= limit / 2 and kind == "idempotency_keys":  # A shorter lifetime takes hours to have an effect.
+            code = "store_share_half_full"
+            verb = "used more than half of"
+        else:
+            continue
         consequence, advice = _LIVE_DATA[kind]
         yield Problem(
             code,
