@@ -59,6 +59,12 @@ BUGS = {
     ),
     "overwrite-step": Bug("return stored or value\n", "return value\n"),
     "new-id-for-claimed-key": Bug("            task.id = claim.task_id\n", ""),
+    "idle-after-slowdown": Bug(
+        "        acknowledged: set[HeldTask] = set()\n",
+        "        acknowledged: set[HeldTask] = set()\n"
+        "        self.delay_s = max(getattr(self, 'delay_s', 0), 20 * self._settler._store._store.round_trip.seconds)\n"
+        "        await asyncio.sleep(self.delay_s)\n",
+    ),
     "no-flow-repair": Bug("group.start_soon(self._advancer.advance, flow_id)", "pass"),
 }
 

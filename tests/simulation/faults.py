@@ -28,10 +28,13 @@ FAULTS = (
     "restart_up",
     "clock_step",
     "delete_topology",
+    "slowdown",
 )
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
 """The possible durations of a fault. Some are shorter and some longer than the timeouts and leases (1 to 10 s)."""
+SLOW_SERVICE_S = (0.01, 0.05, 0.25)
+"""The possible service times during a slowdown. The last two are too long for even a light load."""
 DELAY_QUEUES = ("due.work.shop", "due.work.shop.high", "due.work.shop.low")
 RESTORE_S = 25
 """The time until a worker has restored a delay queue, and the broker has retried the messages for it."""
@@ -141,6 +144,19 @@ class Nemesis:
         await asyncio.sleep(seconds)
         self._full_periods -= 1
         self._system.keyspace.full = self._full_periods > 0
+
+    async def slowdown(self, seconds: float) -> None:
+        """Make a server slow, so that requests are queued even though it keeps replying."""
+        await self.slow_down(self._rng.choice(SERVERS), self._rng.choice(SLOW_SERVICE_S), seconds)
+
+    async def slow_down(self, server: str, service_s: float, seconds: float) -> None:
+        self._disturb(
+            f"slow the {{server}} to {service_s:g} s per request", self._links_to(server), seconds + service_s
+        )
+        queue = self._system.network.service_queue(self._system.network.servers[server][0])
+        queue.slowdowns.append(service_s)
+        await asyncio.sleep(seconds)
+        queue.slowdowns.remove(service_s)
 
     async def delete_topology(self, _: float) -> None:
         """Delete an empty delay queue of the service, or the binding through which its tasks return."""

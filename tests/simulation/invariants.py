@@ -70,6 +70,7 @@ class Guarantee(StrEnum):
     OFFLOADED = "A task with `offload=True` has one outcome, and runs twice only after a crash or a lost confirm."
     RETURNED = "An offloaded task's messages go where they would have gone from its site."
     OUTBOX = "Each task of a committed transaction has one outcome"
+    RECOVERS = "Throughput returns after a slowdown of the store or the broker."
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
     NO_INTERNAL_ERROR = "No fault causes an internal error"
 

@@ -6,10 +6,11 @@ import asyncio
 import errno
 import hashlib
 import socket
+from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from tests.simulation.world import Process, World
@@ -17,6 +18,8 @@ from tests.simulation.world import Process, World
 SPLIT_SHARE = 0.02
 """The fraction of writes that arrive in two parts."""
 SYN_RETRY_S = 1.0
+SERVICE_S = 5e-5
+"""The time in seconds that a healthy server takes to process the data of one socket write."""
 
 
 @dataclass(eq=False)
@@ -42,6 +45,34 @@ class Link:
             each.reset()
 
 
+class ServiceQueue:
+    """A server process's queue of requests, which are served one at a time, even if their senders have disconnected.
+
+    Attributes:
+        slowdowns: The service time of each current slowdown. The longest one applies.
+    """
+
+    def __init__(self, process: Process) -> None:
+        self.slowdowns: list[float] = []
+        self._process = process
+        self._requests: deque[tuple[Callable[[], None], Context]] = deque()
+
+    def add(self, serve: Callable[[], None], context: Context) -> None:
+        self._requests.append((serve, context))
+        if len(self._requests) == 1:
+            self._start_next()
+
+    def _start_next(self) -> None:
+        _, context = self._requests[0]
+        self._process.call_later(max(self.slowdowns, default=SERVICE_S), self._finish, context=context)
+
+    def _finish(self) -> None:
+        serve, _ = self._requests.popleft()
+        if self._requests:
+            self._start_next()
+        serve()
+
+
 class Network:
     """The links of one run.
 
@@ -55,6 +86,7 @@ class Network:
         self.trace = hashlib.sha256()
         self.on_request: Callable[[Socket, int], None] = lambda *_: None
         self.servers: dict[str, tuple[Process, Callable[[], asyncio.Protocol]]] = {}
+        self.service_queue = cache(ServiceQueue)
         self._latency_s = latency_s
         self._links: dict[tuple[str, str], Link] = {}
 
@@ -167,7 +199,11 @@ class Socket(asyncio.Transport):
         held_until = self.link.requests_held_until if self._is_client else self.link.replies_held_until
         # Timers with equal times run in an arbitrary order, so arrival times must increase strictly.
         self._last_arrival = max(self._last_arrival + 1e-7, self.process.time() + self._network.latency_s(), held_until)
-        self.peer.process.schedule(self._last_arrival, callback, *args, context=self.peer.context)
+        peer = self.peer
+        arrive = partial(callback, *args)
+        if self._is_client:
+            arrive = partial(self._network.service_queue(peer.process).add, arrive, peer.context)
+        peer.process.schedule(self._last_arrival, arrive, context=peer.context)
 
     def _receive(self, data: bytes) -> None:
         if not self._is_closed:

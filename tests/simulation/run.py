@@ -19,18 +19,22 @@ from fogactors.embedded.store.remote import RemoteTransport
 from fogactors.errors import FogError
 from fogactors.testing import DeadLetters
 from fogactors.util.timings import Timings
-from tests.simulation.faults import Nemesis
+from tests.simulation.faults import SLOW_SERVICE_S, Nemesis
 from tests.simulation.history import Violation
 from tests.simulation.invariants import Guarantee, check_history
 from tests.simulation.plan import Plan
 from tests.simulation.system import CLIENTS, REAPER, Role, System
-from tests.simulation.workload import ACCOUNTS, FEATURES, ChangedTask, Client, FinalState, Operation, retry
+from tests.simulation.workload import ACCOUNTS, FEATURES, ChangedTask, Client, FinalState, Operation, Probe, retry
 from tests.simulation.world import Process
 
 T = TypeVar("T")
 
 SETTLE_S = 600.0
 """The time limit for all work to finish after the last fault. A limited task may be in a 256-second delay queue."""
+SLOWDOWN_S = 12.0
+RECOVERED_S = (10.0, 15.0)
+"""The period after a slowdown in which at least half as many operations must finish as start."""
+PROBE_INTERVAL_S = 0.25
 WORK_QUEUES = ("work.", "due.", "retry.", "events.", "rpc.", "results.pending")
 
 
@@ -101,6 +105,8 @@ class _Run:
             loads = [_call(process, self._apply_load(client)) for process, client in self._clients.items()]
             await asyncio.gather(self.nemesis.run(), *loads)
             history.add("fault", "", "all faults are over")
+            if "slowdown" in self.plan.faults:
+                await self._check_recovery()
             await self._settle_and_verify()
             orchestrator.cancel()
         await asyncio.gather(*(role.terminate() for role in system.roles.values()))
@@ -155,12 +161,40 @@ class _Run:
         except Exception as error:
             self.system.report(error)
 
+    async def _check_recovery(self) -> None:
+        """Overload a server once more, without other faults or a backlog, and check that the throughput returns."""
+        world = self.system.world
+        with anyio.move_on_after(SETTLE_S):
+            await self._settle(world.elapsed_s)
+        start, end = (world.elapsed_s + SLOWDOWN_S + after_s for after_s in RECOVERED_S)
+        probes: list[Probe] = []
+
+        async def apply_load(client: Client) -> None:
+            while world.elapsed_s < end:
+                job = f"{world.current.node}/{len(self.operations)}"
+                probes.append(probe := Probe(client, job, world.rng(job)))
+                self.operations[probe] = asyncio.create_task(self._perform(probe))
+                await asyncio.sleep(PROBE_INTERVAL_S)
+
+        server = world.rng("recovery").choice(("store", "store", "broker"))
+        process, client = next(iter(self._clients.items()))
+        slowdown = self.nemesis.slow_down(server, max(SLOW_SERVICE_S), SLOWDOWN_S)
+        await asyncio.gather(slowdown, _call(process, apply_load(client)))
+
+        started = [probe for probe in probes if probe.started >= start]
+        finished = [probe for probe in started if probe.result is not None]
+        detail = f"{len(finished)} of the {len(started)} operations from {RECOVERED_S[0]:g} s after a slowdown finished"
+        self.history.require(2 * len(finished) >= len(started), Guarantee.RECOVERS, "", detail)
+
+    async def _settle(self, quiet_at: float) -> None:
+        while self._unfinished() or self._backlog() or self._is_active(quiet_at):  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+
     async def _settle_and_verify(self) -> None:
         """Check liveness, and then the remaining invariants."""
         history, quiet_at = self.history, self.system.world.elapsed_s
         with anyio.move_on_after(SETTLE_S) as settling:
-            while self._unfinished() or self._backlog() or self._is_active(quiet_at):  # noqa: ASYNC110
-                await asyncio.sleep(0.5)
+            await self._settle(quiet_at)
             await self._verify()
         if settling.cancelled_caught:
             text = f"{SETTLE_S:g} s after the last fault"

@@ -208,6 +208,15 @@ def _describe(result: TaskResult) -> str:
     return f"{result.state} {detail}".rstrip()
 
 
+class Probe(PlainTask):
+    """A short task or flow that needs both servers. Its throughput shows whether the system has recovered."""
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        if self.rng.random() < 0.5:
+            return chain(self.app.plain.call(self.job, 0)).submit()
+        return self.app.plain.options(idempotency_key=self.job).submit(self.job, 0)
+
+
 class TaskInTransaction(PlainTask):
     """A task that is submitted through the outbox, in a transaction that may be rolled back."""
 
