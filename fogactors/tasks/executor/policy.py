@@ -78,7 +78,8 @@ def adjust_remote_lookahead(source: Source[Any], slots: int, utilization: float,
     Such a worker receives tasks in bursts, which makes its recent throughput unreliable. The lookahead is therefore
     based on the duration of the tasks (Little's law).
     """
-    if source.run_s is None or source.rate < IDLE_RATE:
+    is_idle = source.rate < IDLE_RATE and not source.settling  # No task starts while a slow store records the results.
+    if source.run_s is None or is_idle:
         return 0
     wanted = lookahead_for(slots / max(source.run_s, MIN_RUN_S), slots, refill_s)
     must_grow = source.ran_out and utilization < FULL_UTILIZATION and wanted > MIN_GROWTH * source.lookahead

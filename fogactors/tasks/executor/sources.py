@@ -38,8 +38,11 @@ MAX_PREFETCH: Final = 20_000
 """The maximum prefetch of a consumer. AMQP allows at most 65,535."""
 MAX_DOUBLINGS: Final = 10
 """The limit for the exponent of the backoff, which would otherwise overflow during a long outage."""
-RUN_SMOOTHING: Final = 8
-"""The approximate number of recent attempts that `Source.run_s` averages."""
+RUN_SMOOTHING: Final = 64
+"""The approximate number of recent attempts that `Source.run_s` averages.
+
+A throttled process runs tasks in bursts. An average over a single burst would make it prefetch too many tasks.
+"""
 ROUNDING_ERROR: Final = 1e-3
 """The reserved capacity that may remain after all of a queue's tasks have released theirs."""
 
