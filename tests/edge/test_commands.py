@@ -7,12 +7,14 @@ from unittest.mock import AsyncMock
 
 import anyio
 import pytest
+from msgspec import msgpack
 
 from fogactors import Context, File, chain, gather
 from fogactors.core import RemoveChild
 from fogactors.edge.gateway import start_gateway
 from fogactors.edge.gateway.actor import NAME as GATEWAY
 from fogactors.edge.gateway.deliveries import Deliveries
+from fogactors.edge.protocol import AnyRequest, Poll
 from fogactors.errors import StoreUnavailable, TaskExpired
 from fogactors.ops import enrollment
 from fogactors.roles.registry import ROOT
@@ -226,12 +228,21 @@ async def test_gateway_restores_the_deleted_queue_of_a_sites_tasks(tmp_path, mon
         assert report.restored == f"queue {queue}"
 
 
+def is_poll(body: bytes) -> bool:
+    return isinstance(msgpack.decode(body, type=AnyRequest), Poll)
+
+
 async def test_site_polls_again_if_its_poll_expired_while_the_gateway_restarted(tmp_path):
     async with Network.open(tmp_path) as net, net.cams, net.running_site(ttl_s=9), net.site_worker():
         await (await net.look.options(on="north").submit("before")).result(TIMEOUT_S)
         await eventually(lambda: not net.site.inbox._commands, "the outcome is confirmed")
         await net.center.system.ref(ROOT).ask(RemoveChild(GATEWAY), timeout=TIMEOUT_S)
-        assert net.broker.queues[ingress("north")].purge()
+        requests = net.broker.queues[ingress("north")]
+        polls = [stored for stored in requests.in_memory() if is_poll(stored.message.body)]
+        assert polls
+        for poll in polls:  # A heartbeat may be waiting too, but it is too recent to have expired.
+            assert requests.withdraw(poll)
+            requests.settle_withdrawn(poll, is_done=True)
         await start_gateway(net.center)
 
         handle = await net.look.options(on="north").submit("after")
