@@ -191,6 +191,11 @@ class Source(Generic[T]):
         """Whether deliveries may still arrive from a consumer that is being cancelled."""
         return any(not subscription.is_active and not subscription.is_cancelled for subscription in self.subscriptions)
 
+    @property
+    def backlog(self) -> int:
+        """The number of tasks that are waiting for capacity or being settled, including those of replaced consumers."""
+        return len(self.waiting) + sum(subscription.settling for subscription in self.subscriptions)
+
     def can_subscribe(self, now: float) -> bool:
         return not self.is_returning and now >= self.retry_at
 

@@ -119,6 +119,10 @@ lower-priority tasks.
 """
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
+STALL_S: Final = 0.02
+"""The delay of a step, in seconds, which shows that the process was suspended, for example by a CPU quota."""
+PEAK_HALF_LIFE_S: Final = 4.0
+"""The half-life of the extra time for which prefetched tasks are held after a long round trip, in seconds."""
 QUICK_DOWNLOAD_S: Final = 0.1
 """The time in seconds within which a download is expected to finish. Until then, its task's slot is not refilled."""
 RECHECK_S: Final = 0.5
@@ -142,7 +146,7 @@ DUPLICATE_DELAY_S: Final = 4.0
 MAX_IDLE_CHANNELS: Final = 100
 """The number of cancelled consumers whose channels may stay open for tasks that are waiting for a permit."""
 GROWTH_DIVISOR: Final = 16
-"""The ratio of a queue's unsettled deliveries to the minimum prefetch of its next consumer."""
+"""The ratio of a queue's unfinished tasks to the minimum prefetch of its next consumer."""
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
@@ -260,6 +264,9 @@ class WorkerState(Generic[T]):
         self._connected_at = 0.0
         self._measured_at = 0.0
         self._stepped_at = 0.0
+        self._stalled_until = -math.inf
+        self._peak_refill_s = 0.0
+        """The recent maximum of `_refill_s`. Tasks that were prefetched for a long round trip need time to start."""
         self._utilization = 0.0
         self._busy_s = 0.0
         """The integral of `_utilization` since the last throughput measurement."""
@@ -542,6 +549,8 @@ class WorkerState(Generic[T]):
 
     def step(self, now: float) -> list[Instruction[T]]:
         """Process the events since the last step, and return the resulting instructions in order."""
+        if now - self.wake_at > STALL_S:
+            self._stalled_until = now
         self.wake_at = math.inf
         self._busy_s += self._utilization * (now - self._stepped_at)
         if now - self._measured_at >= RATE_WINDOW_S:
@@ -734,8 +743,8 @@ class WorkerState(Generic[T]):
             room -= self._awaited_downloads(source, room, now)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
             # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
-            growth = sum(subscription.unsettled for subscription in source.subscriptions) // GROWTH_DIVISOR
-            prefetch = max(room - source.settling, growth)
+            unfinished = sum(subscription.unsettled - subscription.settling for subscription in source.subscriptions)
+            prefetch = max(room - source.settling, unfinished // GROWTH_DIVISOR)
             if not source.active:
                 prefetch += self._fixed_lookahead or 0
             self._instructions.append(source.subscribe(prefetch, now))
@@ -835,7 +844,7 @@ class WorkerState(Generic[T]):
         if _is_next_pinned(source):
             allowed = max(allowed, 1)
         if not source.is_returning and len(source.waiting) > allowed:
-            due = self._return_at(source)
+            due = self._return_at(source, now)
             if now < due:
                 self._wake_by(due)
                 return
@@ -847,19 +856,23 @@ class WorkerState(Generic[T]):
             self._return_tasks(source, now)
             self._wake_by(now)
 
-    def _return_at(self, source: Source[T]) -> float:
+    def _return_at(self, source: Source[T], now: float) -> float:
         """Return the time at which a queue's waiting tasks become overdue."""
         since = source.waiting[0].queued_at
         last_progress = max(since, source.started_at)
-        due = min(last_progress + self._hold_s(source), since + MAX_HOLD_S)
-        if source.lookahead:
-            # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
-            due += 2 * self._refill_s
-        return due
+        # Prefetched tasks can still be waiting after the lookahead has been reduced.
+        is_prefetched = source.lookahead > 0 or len(source.waiting) > self._slots_for(source)
+        if not is_prefetched:
+            return min(last_progress + self._hold_s(source), since + MAX_HOLD_S)
+
+        # No task can start while the process is suspended. Take frequent steps in order to detect such stalls.
+        self._wake_by(now + STALL_S)
+        last_progress = max(last_progress, self._stalled_until)
+        due = min(last_progress + BUSY_HOLD_S, since + MAX_HOLD_S)
+        # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
+        return due + 2 * self._peak_refill_s
 
     def _hold_s(self, source: Source[T]) -> float:
-        if source.lookahead:
-            return BUSY_HOLD_S
         if source.priority == "high":
             return HIGH_HOLD_S
         expected_starts = self.rate * BUSY_HOLD_S
@@ -905,6 +918,7 @@ class WorkerState(Generic[T]):
         self._measured_at = now
         utilization = self._busy_s / elapsed_s
         self._busy_s = 0.0
+        self._peak_refill_s = max(self._refill_s, self._peak_refill_s * 0.5 ** (elapsed_s / PEAK_HALF_LIFE_S))
 
         for source in self.sources:
             source.rate = max(source.starts / elapsed_s, source.rate / 2)
@@ -920,7 +934,9 @@ class WorkerState(Generic[T]):
             source.ran_out = self._refill_s > 0 and source.credit <= 0
 
             can_replace = self._fixed_lookahead is None and source.active and now >= source.retry_at
-            if can_replace and wanted != source.lookahead:
+            # A new consumer starts with full credit, so each change would add to the backlog of a slow store.
+            has_backlog = source.backlog > slots + source.lookahead
+            if can_replace and not has_backlog and wanted != source.lookahead:
                 source.lookahead = wanted
                 self._instructions.append(source.subscribe(slots + wanted, now, replace=True))
         self.rate = sum(source.rate for source in self.sources)

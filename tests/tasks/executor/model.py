@@ -89,6 +89,7 @@ class Cluster:
         self.prepared = set()
         self.cancelled_flows = set()
         self.subscribes = 0
+        self.is_store_stalled = False
 
     def add_worker(self, budget=None, lookahead=None, queues=None):
         self.workers.append(worker := Worker(self, budget or Budget(SIZE), lookahead, queues or self.queues))
@@ -144,7 +145,7 @@ class Cluster:
         actions = [partial(self._reply, each) for each in self.channels if each.replies]
         actions += [partial(self._deliver, each) for each in self.channels if self._can_deliver(each)]
         for worker in self.workers:
-            actions += [partial(worker.carry_out, job) for job in worker.jobs]
+            actions += [partial(worker.carry_out, job) for job in worker.jobs if not self._waits_for_store(job)]
         return actions + [each.step for each in self.workers if each.needs_step]
 
     def run(self, seconds, until=lambda: False):
@@ -176,6 +177,9 @@ class Cluster:
                 return
             actions[0]()
         raise AssertionError("the workers keep acting although no time passes")
+
+    def _waits_for_store(self, job):
+        return self.is_store_stalled and isinstance(job, tuple) and job[0] == "settle"
 
     def _can_deliver(self, channel):
         subscription = channel.subscription

@@ -3,6 +3,7 @@
 import pytest
 
 from fogactors.tasks.capacity import Budget
+from fogactors.tasks.executor.policy import MAX_LOOKAHEAD
 from fogactors.tasks.executor.sources import MAX_RETRY_S, CloseChannel, Source, Unsubscribe
 from fogactors.tasks.executor.state import Entry, WorkerState
 from fogactors.tasks.tiers import Amount
@@ -96,6 +97,61 @@ def test_worker_does_not_resubscribe_while_consuming_a_single_busy_queue():
     cluster.run(25.1)
     assert cluster.started == messages
     assert cluster.subscribes == before
+
+
+def prefetching_worker():
+    """Return a cluster and its worker, in which many short tasks are waiting for capacity."""
+    cluster = Cluster()
+    worker = cluster.add_worker()
+    cluster.publish(run_s=0.005, count=3000)
+    cluster.run(2, until=lambda: len(waiting_in(worker)) > 20)
+    assert len(waiting_in(worker)) > 20
+    return cluster, worker
+
+
+def waiting_in(worker):
+    return [task for task in worker.state.tasks if task.stage == "queued"]
+
+
+def pass_time(cluster, worker, seconds, step_s):
+    """Let time pass while no task finishes. The worker can take a step only every `step_s` seconds."""
+    for _ in range(round(seconds / step_s)):
+        cluster.advance(step_s)
+        if worker.needs_step:
+            worker.step()
+
+
+def is_returning(worker):
+    return any(source.is_returning for source in worker.state.sources)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "step_s", "is_overdue"), [(0.5, 0.01, True), (0.5, 0.1, False), (1.2, 0.1, True)], ids=str
+)
+def test_suspended_process_keeps_prefetched_tasks_for_up_to_a_second(seconds, step_s, is_overdue):
+    cluster, worker = prefetching_worker()
+    pass_time(cluster, worker, seconds, step_s)
+    assert is_returning(worker) is is_overdue
+
+
+def test_tasks_prefetched_for_a_long_round_trip_are_kept_after_a_short_one():
+    cluster, worker = prefetching_worker()
+    worker.state.round_trip_s = 0.1
+    cluster.run(0.3)
+    worker.state.round_trip_s = 0.001
+    pass_time(cluster, worker, 0.5, step_s=0.01)
+    assert not is_returning(worker)
+    pass_time(cluster, worker, 0.5, step_s=0.01)
+    assert is_returning(worker)
+
+
+def test_changing_round_trip_does_not_add_to_the_backlog_of_a_slow_store():
+    cluster, worker = prefetching_worker()
+    cluster.is_store_stalled = True
+    for round_trip_s in (0.2, 0.05) * 5:
+        worker.state.round_trip_s = round_trip_s
+        cluster.run(0.5)
+    assert len(worker.state.tasks) < 2 * MAX_LOOKAHEAD
 
 
 def test_tasks_suspected_of_crashes_do_not_run_together_on_shared_capacity():
