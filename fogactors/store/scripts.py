@@ -221,16 +221,19 @@ def _with_constants(text: str) -> list[str]:
 
 def _expand(text: str, parameters: list[_Parameter], included: set[str]) -> Iterator[str]:
     """Yield the lines of a file with its directives expanded, and append its keys and arguments to `parameters`."""
+    in_block: set[str] = set()  # A file that is included in a block is not visible outside that block.
     for line in _with_constants(text):
         match = _DIRECTIVE.match(line)
         if match is None:
+            in_block.clear()  # The block may have ended.
             yield line
             continue
         indent, directive, rest = match.groups()
-        if directive == "include":
-            # A file that is included in a block is not visible outside that block.
-            visible = set(included) if indent else included
-            yield from _include(rest, parameters, visible)
+        if directive == "include" and indent:
+            in_block.update(included)
+            yield from _include(rest, parameters, in_block)
+        elif directive == "include":
+            yield from _include(rest, parameters, included)
         elif directive in ("keys", "args"):
             for declaration in rest.split(", "):
                 name, _, kind = declaration.partition(":")

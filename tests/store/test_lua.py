@@ -19,7 +19,7 @@ from tests.support.lua import InlineScript
 
 SCRIPTS = [each for each in all_scripts() if type(each) is LuaScript]
 FILES = read_files()
-IGNORED = {"211": "unused variable", "4[23].": "shadowing", "6..": "whitespace and line length"}
+IGNORED = {"211": "unused variable", "241": "unread table", "4[23].": "shadowing", "6..": "whitespace and line length"}
 """The luacheck warnings that assembly causes. For example, a script may not use every function that it includes."""
 
 QUOTED = 'it\'s a "name" -- with \\ in it'
@@ -60,6 +60,11 @@ def test_file_is_included_once_unless_the_first_use_is_in_a_block():
     line, nested = "--- @include _slice\n", "do\n  --- @include _slice\nend\n"
     counts = [InlineScript(text).source.count("function slice") for text in (line + line + nested, nested + line)]
     assert counts == [1, 2]
+
+
+def test_consecutive_includes_in_a_block_insert_a_file_once():
+    script = InlineScript("do\n  --- @include _slice\n  --- @include _slice\nend\n")
+    assert script.source.count("function slice") == 1
 
 
 def test_every_file_is_used():

@@ -15,7 +15,8 @@ local function read_claim(i)
   local holder = type(claim) == 'string' and string.match(claim, '^[pc]:(.+)$')
   if holder then return claim, holder, false end
   local record = shards[i] ~= '' and checked('HGET', shards[i], digests[i])
-  local expires_s, claim, holder = string.match(record or '', '^(%d+) ([pc]:(.+))$')
+  local expires_s
+  expires_s, claim, holder = string.match(record or '', '^(%d+) ([pc]:(.+))$')
   if holder and expires_s * 1000 > now_ms() then return claim, holder, true end
 end
 
