@@ -3,9 +3,9 @@
 `python features_app.py` submits flows from synchronous code, and prints the steps per second by flow shape as JSON.
 """
 
-import gc
 import json
 import os
+import sys
 import time
 
 CHAINS = 400
@@ -87,4 +87,5 @@ if __name__ == "__main__":
         f"One gather of {MEMBERS:,} members": steps_per_s(submit_gather, 1, MEMBERS),
     }
     print(json.dumps(figures))
-    gc.collect()  # Celery's results print a traceback if they are finalized while the interpreter exits.
+    # Celery's results print a traceback if they are finalized while the interpreter exits.
+    sys.unraisablehook = lambda _: None
