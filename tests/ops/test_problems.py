@@ -187,6 +187,13 @@ def test_low_store_memory_is_reported_before_results_are_evicted():
     assert with_memory(used=330 * MIB, pressure=0.64) == [Mentions("store_nearly_full", "330.0", "512.0")]
 
 
+def test_low_store_memory_suggests_a_fix_for_the_largest_data():
+    [results] = with_memory(pressure=0.64, kinds={"results": 200 * MIB, "idempotency_keys": 100 * MIB}, limits={})
+    [keys] = with_memory(pressure=0.64, kinds={"results": 100 * MIB, "idempotency_keys": 200 * MIB}, limits={})
+    assert results == Mentions("store_nearly_full", "result_ttl")
+    assert keys == Mentions("store_nearly_full", "idempotency keys", "unique_s")
+
+
 def test_eviction_is_reported_with_effective_retention():
     assert with_memory(pressure=0.75, retention_s=52.0) == [Mentions("store_evicting", "52 s", "result_ttl")]
 

@@ -103,12 +103,7 @@ def check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             f"set result_ttl below {memory.retention_s:.0f} s on the tasks that store the most data, {fix}",
         )
     elif memory.pressure >= NEAR * (1 - HEADROOM):
-        yield Problem(
-            "store_nearly_full",
-            f"the store is running low on memory ({usage})",
-            "If its usage keeps growing, results will be evicted before they expire.",
-            f"set a shorter result_ttl on the tasks that store the most data, {fix}",
-        )
+        yield _nearly_full(store, memory, usage)
     if memory.has_unheld_results:
         yield Problem(
             "store_results_not_held",
@@ -124,6 +119,21 @@ def check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             f"cancel flows that are no longer needed (see `fogactors flow list`), or {_more_memory(store)}",
         )
     yield from _check_shares(store, memory)
+
+
+def _nearly_full(store: StoreStatus, memory: StoreMemory, usage: str) -> Problem:
+    advice = "set a shorter result_ttl on the tasks that store the most data, return smaller values"
+    largest = max(_LIVE_DATA, key=lambda kind: memory.kinds.get(kind, 0))
+    size = memory.kinds.get(largest, 0)
+    if size > memory.kinds.get("results", 0):
+        usage += f"; {largest.replace('_', ' ')} use {size_text(size)}"
+        _, advice = _LIVE_DATA[largest]
+    return Problem(
+        "store_nearly_full",
+        f"the store is running low on memory ({usage})",
+        "If its usage keeps growing, results will be evicted before they expire.",
+        f"{advice}, or {_more_memory(store)}",
+    )
 
 
 def _check_shares(store: StoreStatus, memory: StoreMemory) -> Iterator[Problem]:
