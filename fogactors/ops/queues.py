@@ -21,14 +21,13 @@ from fogactors.bus.base import Bus, Message
 from fogactors.bus.commands import CommandClient
 from fogactors.bus.management import Management
 from fogactors.embedded.broker import MemoryBroker, QueueDepth
-from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
+from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError, Unroutable
 from fogactors.features.client import read_backlogs
 from fogactors.features.messaging.rpc_client import RPCClient
 from fogactors.features.messaging.rpc_server import RPCServer
 from fogactors.features.messaging.session import Session
 from fogactors.ops.fleet import WORKER, Fleet
 from fogactors.ops.topology import open_management
-from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
@@ -177,10 +176,9 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         if settings.uses_up:
             report = await _read_embedded(settings.bus.url)
         else:
-            report = await _read_rabbitmq(settings)
+            report = await _read_rabbitmq(clients, names)
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
-        report = await _by_declares(clients, names)
-        report = replace(report, note=f"the other columns are unknown: {error}")
+        report = await _by_declares(clients, names, reason=str(error))
 
     paused: frozenset[str] = frozenset()
     beats: list[Heartbeat] = []
@@ -197,9 +195,13 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in report.queues), system)
     queues = with_full_workers(queues, Fleet(tiers, tuple(beats)))
     if names:
-        queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
+        queues = tuple(queue for queue in queues if _matches(queue.name, names))
         delayed = 0
     return replace(report, queues=queues, delayed=delayed)
+
+
+def _matches(queue: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(queue, pattern) for pattern in patterns)
 
 
 def merged(states: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
@@ -299,11 +301,14 @@ async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str
 # -- RabbitMQ
 
 
-async def _read_rabbitmq(settings: Settings) -> Queues:
+async def _read_rabbitmq(clients: Clients, names: Sequence[str]) -> Queues:
+    settings = clients.settings
     async with open_management(settings) as management:
         rows = await management.queues()
         if rows and not any("messages_ready" in row for row in rows):
-            raise BusUnavailable(f"{management} returned no queue statistics")
+            # Statistics are disabled, or the queues are only seconds old. Exclusive queues cannot be inspected.
+            listed = [row["name"] for row in rows if _matches(row["name"], names) and not row.get("exclusive")]
+            return await _by_declares(clients, listed, reason=f"{management} returned no queue statistics")
         consumers = await management.consumers()
         members = {row["name"]: row.get("members") for row in await management.members()}
         for row in rows:
@@ -374,10 +379,11 @@ def _rate(row: Mapping[str, Any], what: str) -> float:
     return float(row.get("message_stats", {}).get(f"{what}_details", {}).get("rate", 0.0))
 
 
-async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
+async def _by_declares(clients: Clients, names: Sequence[str], *, reason: str) -> Queues:
     """Inspect queues by declaring them in AMQP's passive mode, which does not create them.
 
-    This requires the queue names, so it covers only configured queues and those of services with a running worker.
+    This requires the queue names, so it covers only `names`, configured queues and the queues of services with a
+    running worker. `reason` explains why the broker's statistics are unavailable.
     """
     candidates = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
@@ -388,19 +394,22 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
         for service in sorted({service for beat in beats for service in beat.services}):
             for placement in sorted(await store.members(placements_key(service))):
                 candidates += routes_of(clients.settings, service).queues_of(placement)
+    candidates += names
     candidates += [due_queue(name) for name in candidates if not is_delay_queue(name)]
 
     states: list[QueueState] = []
     bus = await clients.open_bus()
     lacks_dlq = False
-    for name in dict.fromkeys((*candidates, *names)):
+    for name in dict.fromkeys(candidates):
         try:
             info = await bus.inspect(name)
             states.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
-        except (QueueMissing, AccessRefused) as error:  # A restricted user cannot see all queues.
-            if name == DLQ and isinstance(error, QueueMissing):
+        except QueueMissing:
+            if name == DLQ:
                 lacks_dlq = True
-    return Queues(queues=tuple(states), lacks_dlq=lacks_dlq)
+        except (AccessRefused, Unroutable):
+            continue  # A restricted user cannot see all queues, and a pattern is not a valid queue name.
+    return Queues(queues=tuple(states), note=f"the other columns are unknown: {reason}", lacks_dlq=lacks_dlq)
 
 
 # -- `fogactors up`

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from uuid import uuid4
 
 import pytest
 
+from fogactors import Service
 from fogactors.bus import Message
+from fogactors.bus.management import Management
 from fogactors.ops.queues import Queues, read_queues
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.tables import BusSettings, StoreSettings
@@ -29,10 +32,10 @@ async def fill(services: Services, count: int) -> None:
             await bus.publish(TASKS, "normal.heavy", Message(str(number).encode()))
 
 
-async def look(services: Services) -> Queues:
+async def look(services: Services, *names: str) -> Queues:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
     async with connect(Settings(bus=bus, store=StoreSettings(url=services.redis_url)), "test") as clients:
-        return await read_queues(clients)
+        return await read_queues(clients, names)
 
 
 @pytest.mark.also_up(in_ci=True)
@@ -69,6 +72,41 @@ async def test_queue_lengths_are_available_without_management_api(fog):
     [line] = done.said
     assert line == Mentions("fogactors:", "http://127.0.0.1:1")
     assert [row.split() for row in done.out.splitlines()[1:]] == [[QUEUE, "3", "0"]]
+
+
+async def test_pattern_matches_configured_queues_without_management_api(fog):
+    alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
+    assert [row.name for row in (await look(alone, "tasks.normal.h*")).queues] == [QUEUE]
+
+
+async def queue_without_worker(services: Services, monkeypatch) -> str:
+    """Submit a task to a new service, and return the name of its queue."""
+    for name, value in {**services.environment(), "FOGACTORS_TEST_LIVE": "1"}.items():
+        monkeypatch.setenv(name, value)
+    shop = Service(f"shop-{uuid4().hex}")
+
+    @shop.task(name="charge")
+    async def charge() -> None: ...
+
+    async with shop:
+        await charge.submit()
+    return f"work.{shop.name}"
+
+
+async def test_queue_without_worker_is_purged_without_management_api(fog, monkeypatch):
+    queue = await queue_without_worker(fog.services, monkeypatch)
+    alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
+    done = await fog.run("task", "purge", queue, "--yes", "--json", services=alone)
+    assert done.code == 0, done.err
+    assert json.loads(done.out) == {"queues": [queue], "cancelled": 1}
+
+
+async def test_pattern_finds_task_queues_without_statistics(fog, monkeypatch):
+    queue = await queue_without_worker(fog.services, monkeypatch)
+    monkeypatch.setattr(Management, "queues", Management.members)  # This request asks RabbitMQ to omit statistics.
+    report = await look(fog.services, f"{queue[:-1]}?")
+    assert [(row.name, row.ready, row.has_tasks) for row in report.queues] == [(queue, 1, True)]
+    assert report.note == Mentions("no queue statistics")
 
 
 async def test_missing_topology_is_reported_without_the_management_api(fog):
