@@ -21,7 +21,15 @@ from fogactors.bus.base import Bus, Message
 from fogactors.bus.commands import CommandClient
 from fogactors.bus.management import Management
 from fogactors.embedded.broker import MemoryBroker, QueueDepth
-from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError, Unroutable
+from fogactors.errors import (
+    AccessRefused,
+    BusUnavailable,
+    ConfigError,
+    NoSuchService,
+    QueueMissing,
+    StoreError,
+    Unroutable,
+)
 from fogactors.features.client import read_backlogs
 from fogactors.features.messaging.rpc_client import RPCClient
 from fogactors.features.messaging.rpc_server import RPCServer
@@ -170,6 +178,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     Raises:
         BusUnavailable: The broker does not respond.
         AccessRefused: The broker rejected the login.
+        ConfigError: A name contains a wildcard, and the broker's queues cannot be listed.
     """
     settings = clients.settings
     try:
@@ -407,8 +416,10 @@ async def _by_declares(clients: Clients, names: Sequence[str], *, reason: str) -
         except QueueMissing:
             if name == DLQ:
                 lacks_dlq = True
-        except (AccessRefused, Unroutable):
-            continue  # A restricted user cannot see all queues, and a pattern is not a valid queue name.
+        except AccessRefused:
+            continue  # A restricted user cannot see all queues.
+        except Unroutable as error:  # A pattern is not a valid queue name.
+            raise ConfigError(f"cannot list the queues that match {name!r}; specify full names ({reason})") from error
     return Queues(queues=tuple(states), note=f"the other columns are unknown: {reason}", lacks_dlq=lacks_dlq)
 
 

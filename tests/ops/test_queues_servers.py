@@ -74,9 +74,10 @@ async def test_queue_lengths_are_available_without_management_api(fog):
     assert [row.split() for row in done.out.splitlines()[1:]] == [[QUEUE, "3", "0"]]
 
 
-async def test_pattern_matches_configured_queues_without_management_api(fog):
+async def test_pattern_is_rejected_without_management_api(fog):
     alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
-    assert [row.name for row in (await look(alone, "tasks.normal.h*")).queues] == [QUEUE]
+    done = await fog.run("pause", "--queue", "work.*", services=alone)
+    assert (done.code, done.err) == (2, Mentions("'work.*'", "full names", "http://127.0.0.1:1"))
 
 
 async def queue_without_worker(services: Services, monkeypatch) -> str:
