@@ -240,7 +240,7 @@ async def test_site_polls_again_if_its_poll_expired_while_the_gateway_restarted(
         requests = net.broker.queues[ingress("north")]
         polls = [stored for stored in requests.in_memory() if is_poll(stored.message.body)]
         assert polls
-        for poll in polls:  # A heartbeat may be waiting too, but it is too recent to have expired.
+        for poll in polls:  # A heartbeat may also be queued, but it is too recent to have expired.
             assert requests.withdraw(poll)
             requests.settle_withdrawn(poll, is_done=True)
         await start_gateway(net.center)

@@ -109,7 +109,7 @@ BUSY_HOLD_S: Final = 0.1
 """Seconds to hold a queue's tasks if none of them starts. The tasks are then returned to the broker.
 
 `BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
-within that time. It also applies during a recall (see `fogactors.runtime.workers.shares`).
+within that time. It also applies to prefetched tasks, and during a recall (see `fogactors.runtime.workers.shares`).
 """
 HIGH_HOLD_S: Final = 0.002
 """Seconds to hold a high-priority task, unless its queue is busy enough to be prefetched.
@@ -120,9 +120,9 @@ lower-priority tasks.
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
 STALL_S: Final = 0.02
-"""The delay of a step, in seconds, which shows that the process was suspended, for example by a CPU quota."""
+"""Seconds by which a step may be late before the process is considered stalled, for example by a CPU quota."""
 PEAK_HALF_LIFE_S: Final = 4.0
-"""The half-life of the extra time for which prefetched tasks are held after a long round trip, in seconds."""
+"""The half-life, in seconds, of the extra time for which prefetched tasks are held after a long round trip."""
 QUICK_DOWNLOAD_S: Final = 0.1
 """The time in seconds within which a download is expected to finish. Until then, its task's slot is not refilled."""
 RECHECK_S: Final = 0.5
@@ -865,7 +865,7 @@ class WorkerState(Generic[T]):
         if not is_prefetched:
             return min(last_progress + self._hold_s(source), since + MAX_HOLD_S)
 
-        # No task can start while the process is suspended. Take frequent steps in order to detect such stalls.
+        # No task can start while the process is stalled. Schedule frequent steps, because a late step reveals a stall.
         self._wake_by(now + STALL_S)
         last_progress = max(last_progress, self._stalled_until)
         due = min(last_progress + BUSY_HOLD_S, since + MAX_HOLD_S)
@@ -934,7 +934,7 @@ class WorkerState(Generic[T]):
             source.ran_out = self._refill_s > 0 and source.credit <= 0
 
             can_replace = self._fixed_lookahead is None and source.active and now >= source.retry_at
-            # A new consumer starts with full credit, so each change would add to the backlog of a slow store.
+            # A new consumer starts with full credit, so each replacement would grow the backlog if the store is slow.
             has_backlog = source.backlog > slots + source.lookahead
             if can_replace and not has_backlog and wanted != source.lookahead:
                 source.lookahead = wanted

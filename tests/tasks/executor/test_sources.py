@@ -100,7 +100,7 @@ def test_worker_does_not_resubscribe_while_consuming_a_single_busy_queue():
 
 
 def prefetching_worker():
-    """Return a cluster and its worker, in which many short tasks are waiting for capacity."""
+    """Return a cluster and its worker, which has many short tasks waiting for capacity."""
     cluster = Cluster()
     worker = cluster.add_worker()
     cluster.publish(run_s=0.005, count=3000)
@@ -114,7 +114,7 @@ def waiting_in(worker):
 
 
 def pass_time(cluster, worker, seconds, step_s):
-    """Let time pass while no task finishes. The worker can take a step only every `step_s` seconds."""
+    """Advance the clock without finishing any task. The worker can take a step only every `step_s` seconds."""
     for _ in range(round(seconds / step_s)):
         cluster.advance(step_s)
         if worker.needs_step:
@@ -128,13 +128,13 @@ def is_returning(worker):
 @pytest.mark.parametrize(
     ("seconds", "step_s", "is_overdue"), [(0.5, 0.01, True), (0.5, 0.1, False), (1.2, 0.1, True)], ids=str
 )
-def test_suspended_process_keeps_prefetched_tasks_for_up_to_a_second(seconds, step_s, is_overdue):
+def test_stalled_process_keeps_prefetched_tasks_for_up_to_a_second(seconds, step_s, is_overdue):
     cluster, worker = prefetching_worker()
     pass_time(cluster, worker, seconds, step_s)
     assert is_returning(worker) is is_overdue
 
 
-def test_tasks_prefetched_for_a_long_round_trip_are_kept_after_a_short_one():
+def test_prefetched_tasks_are_kept_after_the_round_trip_shortens():
     cluster, worker = prefetching_worker()
     worker.state.round_trip_s = 0.1
     cluster.run(0.3)
@@ -145,7 +145,7 @@ def test_tasks_prefetched_for_a_long_round_trip_are_kept_after_a_short_one():
     assert is_returning(worker)
 
 
-def test_changing_round_trip_does_not_add_to_the_backlog_of_a_slow_store():
+def test_varying_round_trip_does_not_grow_slow_store_backlog():
     cluster, worker = prefetching_worker()
     cluster.is_store_stalled = True
     for round_trip_s in (0.2, 0.05) * 5:
