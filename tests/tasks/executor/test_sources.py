@@ -145,6 +145,28 @@ def test_prefetched_tasks_are_kept_after_the_round_trip_shortens():
     assert is_returning(worker)
 
 
+def test_prefetched_tasks_are_kept_after_the_lookahead_is_removed():
+    cluster, worker = prefetching_worker()
+    for source in worker.state.sources:
+        source.lookahead = 0
+    pass_time(cluster, worker, 0.5, step_s=0.1)
+    assert not is_returning(worker)
+
+
+def test_unstored_results_do_not_raise_the_next_consumers_prefetch():
+    cluster = Cluster()
+    worker = cluster.add_worker()
+    worker.state.round_trip_s = 0.2
+    cluster.publish(run_s=0.005, count=2000)
+    cluster.publish(run_s=10, count=1000)
+    cluster.run(2)
+    cluster.is_store_stalled = True
+    cluster.run(15)
+    [source] = [source for source in worker.state.sources if source.received]
+    assert source.backlog > 200
+    assert max(consumer.prefetch for consumer in source.active) <= SIZE.count(SLOT)
+
+
 def test_varying_round_trip_does_not_grow_slow_store_backlog():
     cluster, worker = prefetching_worker()
     cluster.is_store_stalled = True
