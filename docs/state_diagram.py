@@ -18,7 +18,6 @@ CENTERS: dict[str, Point] = {
     "running": (530, 55),
     "suspended": (720, 55),
     "downloading": (110, 165),
-    "limited": (215, 265),
     "preparing": (390, 165),
     "resuming": (625, 165),
     "isolated": (420, 270),

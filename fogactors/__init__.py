@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         TaskCancelled,
         TaskExpired,
         TaskFailed,
+        TaskReplaced,
         UsageError,
         WireError,
     )
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+    from fogactors.tasks.limit import SharedLimit
     from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
     from fogactors.tasks.payloads.client import Transfer, track_transfers
     from fogactors.tasks.payloads.file import File
@@ -98,6 +100,7 @@ __all__ = [
     "RetryPolicy",
     "RetryableError",
     "Service",
+    "SharedLimit",
     "Skip",
     "TaskCall",
     "TaskStatus",
@@ -159,6 +162,7 @@ __all__ = [
     "TaskCancelled",
     "TaskExpired",
     "TaskFailed",
+    "TaskReplaced",
     "UsageError",
     "WireError",
 ]
@@ -190,6 +194,7 @@ _EXPORTS = {
     "tasks.client.handle": ("Handle",),
     "features.history.search": ("TaskSummary",),
     "tasks.client.tracker": ("Cancellation", "TaskStatus"),
+    "tasks.limit": ("SharedLimit",),
     "tasks.middleware": ("Execution", "Failure", "Middleware", "Outgoing", "add_middleware", "remove_middleware"),
     "tasks.process.setup": ("preload",),
     "tasks.resources": ("use",),

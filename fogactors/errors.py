@@ -355,6 +355,10 @@ class TaskCancelled(TaskError):
     """The task was cancelled before it finished."""
 
 
+class TaskReplaced(TaskCancelled):
+    """The task did not run, because its `keep_latest` option replaced it with a newer task."""
+
+
 class TaskExpired(TaskError):
     """The task's deadline passed before it started, so it was not run."""
 

@@ -2,7 +2,7 @@
 
 from fogactors.features.actors.events import ActorBlocked, ActorMessagesMissing, ActorTimersDelayed, TurnsCommitted
 from fogactors.features.flows.events import FlowDelayed, FlowLost
-from fogactors.features.limits.limiter import PermitLost
+from fogactors.features.limits.hooks import PermitLost
 from fogactors.features.messaging.log_events import EventGroupFull, RequestDropped
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.declaration import TopologyRestored

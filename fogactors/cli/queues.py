@@ -30,7 +30,7 @@ async def queues(
 ) -> int:
     """Show queue lengths, consumers, rates and wait times.
 
-    Without names, also shows how many tasks are waiting for each limit. Exits 1 if no queue matches the given names."""
+    Also shows the backlog and the largest keys of each limit. Exits 1 if no queue matches the given names."""
     async with connect(remote_settings(), "queues") as clients:
         report = await read_queues(clients, names or ())
     if json:
@@ -78,13 +78,17 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def limit_table(backlogs: Sequence[LimitBacklog]) -> PlainTable:
-    """Return a table with a row for each limit that has waiting tasks."""
-    table = PlainTable("limited task", "service", "limit", "waiting", "done in", numbers=("waiting", "done in"))
+    """Return a table with a row for each limit that has waiting tasks, followed by rows for its largest keys."""
+    numbers = ("waiting", "oldest", "done in")
+    table = PlainTable("limited task", "service", "limit", *numbers, numbers=numbers)
     for backlog in backlogs:
         waiting = f"{backlog.waiting:,}"
         if backlog.is_partial:
             waiting += "+"
-        table.add_row(backlog.task, backlog.service, limit_text(backlog), waiting, span(backlog.wait_s) or "?")
+        done_in = span(backlog.wait_s) or "?"
+        table.add_row(backlog.task, backlog.service, limit_text(backlog), waiting, span(backlog.oldest_s), done_in)
+        for key in backlog.keys:
+            table.add_row(f"  {key.key}", "", "", f"{key.waiting:,}", span(key.oldest_s), span(key.wait_s) or "?")
     return table
 
 

@@ -32,7 +32,7 @@ from fogactors.runtime.config.tables import UplinkSettings
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage, UplinkReport
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
-from fogactors.wire.work import actor_service
+from fogactors.wire.work import actor_service, is_backup_queue
 
 DROP_BATCH: Final = 100
 SWEEP_FROM: Final = 0.8
@@ -228,7 +228,7 @@ def _read(log: QueueLog, ids: list[int]) -> Awaitable[tuple[int, dict[int, Store
 def _is_forwarded(local: Collection[str], queue: str) -> bool:
     if queue == EVENT_QUEUE:
         return True
-    if queue == ACTORS_PREFIX or not queue.startswith(WORK_PREFIX):
+    if queue == ACTORS_PREFIX or is_backup_queue(queue) or not queue.startswith(WORK_PREFIX):
         return False
     service = actor_service(queue) or queue.removeprefix(WORK_PREFIX)
     return not any(f"{service}.".startswith(f"{name}.") for name in local)

@@ -5,7 +5,7 @@ from typing import Final
 from fogactors.features.deadletters.indexer import DLQIndexer
 from fogactors.features.flows.hooks import FlowHooks
 from fogactors.features.flows.repairer import FlowRepairer
-from fogactors.features.limits.limiter import Limiter
+from fogactors.features.limits.hooks import LimitHooks
 from fogactors.features.limits.unique import UniqueHooks
 from fogactors.features.schedules.hooks import StuckRuns
 from fogactors.features.steps.hooks import StepHooks
@@ -15,7 +15,7 @@ from fogactors.tasks.executor.transfers import Downloads
 EXECUTOR_HOOKS: Final = (
     FlowHooks,
     Downloads,
-    Limiter,
+    LimitHooks,
     UniqueHooks,
     StepHooks,
     StuckRuns,

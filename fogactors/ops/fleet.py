@@ -12,7 +12,7 @@ from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.messages import PRIORITIES, Heartbeat
 from fogactors.wire.topology import WORK_PREFIX, task_queue
-from fogactors.wire.work import actor_service
+from fogactors.wire.work import actor_service, is_backup_queue
 
 WORKER: Final = "worker-"
 """The role name prefix that identifies a service worker's heartbeat."""
@@ -89,7 +89,7 @@ def service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | No
     treated as a separate service, such as `shop.light@gpu`.
     """
     light = tiers[0]
-    if queue.startswith(WORK_PREFIX) and not actor_service(queue):
+    if queue.startswith(WORK_PREFIX) and not actor_service(queue) and not is_backup_queue(queue):
         name = re.sub(r"\.(high|low)\Z", "", queue).removeprefix(WORK_PREFIX)
         for tier in tiers[1:]:
             if name.endswith(f".{tier}"):

@@ -61,7 +61,9 @@ def limit_text(backlog: LimitBacklog) -> str:
         parts.append(f"{backlog.at_once} at once")
     if backlog.interval_s:
         parts.append(_rate_text(backlog.interval_s))
-    return ", ".join(parts)
+    if backlog.keep_latest:
+        parts.append(f"latest {backlog.keep_latest}")
+    return ", ".join(parts) or "none"
 
 
 def _rate_text(interval_s: float) -> str:

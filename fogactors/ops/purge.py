@@ -3,6 +3,8 @@
 AMQP's `queue.purge` would leave handles, flows, unique keys and files waiting for outcomes that never arrive. Instead,
 each ready message is consumed, recorded as cancelled, and only then acknowledged, so an interrupted purge is safe.
 
+Tasks in fair queues are claimed from the store in the same way, and then removed from their backups.
+
 Delayed tasks share their queues with other services, and a queue cannot be filtered by task name. Such tasks are found
 in the history and cancelled by ID. A worker discards their messages when it receives them.
 """
@@ -12,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from fnmatch import fnmatchcase
@@ -21,16 +23,20 @@ from typing import Final
 import anyio
 
 from fogactors.bus.base import Bus, Delivery
-from fogactors.errors import BusUnavailable, ConfigError, StoreFull, WireError
+from fogactors.errors import BusUnavailable, ConfigError, QueueMissing, StoreFull, WireError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.history.index import TaskFilter
 from fogactors.features.history.search import TaskSearch, TaskSummary
+from fogactors.features.limits.backups import Backups
+from fogactors.features.limits.claims import claim_waiting
+from fogactors.features.limits.store import Entry, LimitStore
 from fogactors.ops.queues import read_queues
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import Clients
 from fogactors.store import Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.routes import has_site_messages
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage, TaskResult
@@ -52,18 +58,20 @@ class PurgePlan:
     Attributes:
         at: The time at which the plan was created. Tasks that are submitted later are kept.
         ready: The number of messages to consume from each queue.
+        limited: The tasks in fair queues, by ID. Those that are running when the plan is carried out are kept.
         listed: The pending tasks in the history, by ID. They may include the ready ones.
     """
 
     at: datetime
     ready: dict[str, int]
+    limited: dict[str, Entry]
     listed: dict[str, TaskSummary]
 
     @property
     def count(self) -> int:
         """The estimated number of tasks."""
         scheduled = sum(task.state == "scheduled" for task in self.listed.values())
-        return scheduled + max(sum(self.ready.values()), len(self.listed) - scheduled)
+        return scheduled + max(sum(self.ready.values()) + len(self.limited), len(self.listed) - scheduled)
 
 
 async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") -> PurgePlan:
@@ -87,13 +95,18 @@ async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") 
         for queue in queues:  # The counts in the report can be several seconds old.
             ready[queue] = (await bus.inspect(queue)).ready
 
+    limited: dict[str, Entry] = {}
+    async for entry in LimitStore(store).entries():
+        if entry.queue in ready and fnmatchcase(entry.name, name or "*"):
+            limited[entry.id] = entry
+
     listed: dict[str, TaskSummary] = {}
     async with aclosing(TaskSearch(store, hidden=())) as search:
         for state in _PENDING:
             wanted = TaskFilter(name=name, state=state, until=now.isoformat())
             for task in await search.find(wanted, now, sys.maxsize, queues):
                 listed[task.id] = task
-    return PurgePlan(now, ready, listed)
+    return PurgePlan(now, ready, limited, listed)
 
 
 class Purge:
@@ -109,6 +122,7 @@ class Purge:
         self._bus = bus
         self._store = store
         self._plan = plan
+        self._max_body = settings.bus.max_body_bytes
         self._result_ttl_s = result_ttl_s
         self._remaining = dict(plan.listed)
         self._has_history = settings.history.retention_s > 0
@@ -121,6 +135,7 @@ class Purge:
             for queue, count in self._plan.ready.items():
                 if count:
                     await self._drain(queue, count)
+            await self._drain_fair_queues()
             remaining = list(self._remaining.values())
             for start in range(0, len(remaining), BATCH):
                 async with anyio.create_task_group() as group:
@@ -138,16 +153,28 @@ class Purge:
         try:
             while count and (batch := await _next_batch(inbox, count)):
                 count -= len(batch)
-                await self._check_memory()
-                async with anyio.create_task_group() as group:
-                    for delivery in batch:
-                        group.start_soon(self._discard, delivery)
-                await self._history.write()
+                await self._discard_all(batch)
             if not self._bus.is_open:
                 raise BusUnavailable(f"the connection was lost while purging {queue}; run the command again")
         finally:
             with anyio.move_on_after(CLOSE_S, shield=True):
                 await consumer.close()  # This requeues the messages that were kept.
+
+    async def _drain_fair_queues(self) -> None:
+        entries = list(self._plan.limited.values())
+        for start in range(0, len(entries), BATCH):
+            async with claim_waiting(self._store, entries[start : start + BATCH]) as claims:
+                await self._discard_all(claims)
+        for service in {entry.service for entry in entries}:
+            with suppress(QueueMissing):
+                await Backups(self._bus, self._store, service, log_event, self._max_body).sweep()
+
+    async def _discard_all(self, deliveries: Sequence[Delivery]) -> None:
+        await self._check_memory()
+        async with anyio.create_task_group() as group:
+            for delivery in deliveries:
+                group.start_soon(self._discard, delivery)
+        await self._history.write()
 
     async def _check_memory(self) -> None:
         """Stop the purge before its results fill the store, because the `operator` role cannot evict results."""

@@ -6,6 +6,7 @@ and consumer counts. `fogactors up` provides the data through an RPC service tha
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
@@ -30,7 +31,8 @@ from fogactors.errors import (
     StoreError,
     Unroutable,
 )
-from fogactors.features.client import read_backlogs
+from fogactors.features.history.redaction import Redactor
+from fogactors.features.limits.backlogs import limit_backlogs
 from fogactors.features.messaging.rpc_client import RPCClient
 from fogactors.features.messaging.rpc_server import RPCServer
 from fogactors.features.messaging.session import Session
@@ -55,7 +57,7 @@ from fogactors.wire.topology import (
     fog_topology,
     is_delay_queue,
 )
-from fogactors.wire.work import actor_service, work_delay_queue, work_queue
+from fogactors.wire.work import actor_service, is_backup_queue, work_delay_queue, work_queue
 
 QUEUES: Final = "fogactors.queues"
 """The RPC service through which `fogactors up` reports its queue statistics."""
@@ -81,6 +83,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     Attributes:
         ready: The number of messages that are waiting for a consumer.
         held: The number of messages that were delivered to consumers but are not yet settled.
+        limited: The number of this queue's tasks that are waiting in fair queues, and are therefore not `ready`.
         delayed: The number of delayed messages that are due but are waiting for space in the queue.
         in_per_s: Messages received per second.
         out_per_s: Messages settled per second.
@@ -103,6 +106,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     ready: int
     consumers: int
     held: int | None = None
+    limited: int = 0
     delayed: int = 0
     in_per_s: float | None = None
     out_per_s: float | None = None
@@ -121,18 +125,25 @@ class QueueState(Struct, frozen=True, kw_only=True):
     wanted_members: int = REPLICAS
 
     @property
+    def queued(self) -> int:
+        """The number of messages that are waiting for a worker, in the broker or in fair queues."""
+        return self.ready + self.limited
+
+    @property
     def is_unserved(self) -> bool:
         """Whether the queue has messages and is not paused, but has no worker to consume them."""
-        return bool(self.ready) and not (self.consumers or self.is_paused or self.has_full_workers)
+        return bool(self.queued) and not (self.consumers or self.is_paused or self.has_full_workers)
 
     @property
     def is_idle(self) -> bool:
         """Whether the queue is empty and has no traffic."""
-        return not (self.ready or self.held or self.delayed or self.in_per_s or self.out_per_s)
+        return not (self.queued or self.held or self.delayed or self.in_per_s or self.out_per_s)
 
     @property
     def is_feed(self) -> bool:
-        """Whether this is a feed queue. A feed buffers messages for optional readers, so it needs no consumer."""
+        """Whether this is a feed queue. A feed keeps messages for occasional readers, so it needs no consumer."""
+        if is_backup_queue(self.name):
+            return True
         return self.name in (DLQ_STREAM, CANCELLATIONS) or (self.name in _FEEDS and not self.consumers)
 
     @property
@@ -158,7 +169,7 @@ class Queues(Struct, frozen=True, kw_only=True):
     Attributes:
         delayed: The number of messages whose delay has not expired. They are in shared delay queues, so their
             destination queues are unknown.
-        limits: The backlog of each limit that has waiting tasks. The queues count these tasks as held or delayed.
+        limits: The backlog of each limit that has waiting tasks in these queues.
         note: The reason why some fields are unknown, or an empty string.
         lacks_dlq: Whether the broker reported that the `dlq` queue does not exist. If true, `note` is also set.
         journal_error: The reason why `fogactors up` rejects messages, such as a full disk, or an empty string.
@@ -191,22 +202,36 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
 
     paused: frozenset[str] = frozenset()
     beats: list[Heartbeat] = []
+    limits: Sequence[LimitBacklog] = ()
     with anyio.move_on_after(STORE_S), suppress(StoreError):
         store = await clients.open_store(allow_unsafe=True)
         paused = await store.members(PAUSED_QUEUES)
         beats = await store.heartbeats(prune=False)
-        if not names:
-            limits = await read_backlogs(store)
-            report = replace(report, limits=limits)
+        limits = await limit_backlogs(store)
 
     tiers = tuple(tier.name for tier in settings.tiers)
     system = {queue.name for queue in fog_topology(tiers).queues}
-    queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in report.queues), system)
+    limited = sum((Counter(backlog.queues) for backlog in limits), Counter[str]())
+    states = [replace(queue, is_paused=queue.name in paused, limited=limited[queue.name]) for queue in report.queues]
+    queues, delayed = merged(states, system)
     queues = with_full_workers(queues, Fleet(tiers, tuple(beats)))
     if names:
         queues = tuple(queue for queue in queues if _matches(queue.name, names))
+        limits = [backlog for backlog in limits if any(_matches(queue, names) for queue in backlog.queues)]
         delayed = 0
-    return replace(report, queues=queues, delayed=delayed)
+    redactor = Redactor(settings.console.hide)
+    shown = tuple(_redacted(backlog, redactor) for backlog in limits if backlog.waiting)
+    return replace(report, queues=queues, delayed=delayed, limits=shown)
+
+
+def _redacted(backlog: LimitBacklog, redactor: Redactor) -> LimitBacklog:
+    """Hide the values of the keys that match `[console] hide`. Any task may have added a key to a shared limit."""
+    keys = list(backlog.keys)
+    for index, key in enumerate(keys):
+        per = key.key.partition("=")[0]
+        if any(redactor.hides("", name) for name in per.split(".")):
+            keys[index] = replace(key, key=f"{per}=(hidden)")
+    return replace(backlog, keys=tuple(keys))
 
 
 def _matches(queue: str, patterns: Sequence[str]) -> bool:
@@ -228,7 +253,7 @@ def merged(states: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueS
         replace(
             queue,
             delayed=waiting.get(due_queue(name), 0),
-            is_system=name in system or name.startswith(_OWN),
+            is_system=name in system or name.startswith(_OWN) or is_backup_queue(name),
             has_tasks=work_delay_queue(name) in by_name and not actor_service(name),
         )
         for name, queue in sorted(by_name.items())

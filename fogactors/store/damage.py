@@ -41,7 +41,7 @@ SHARED_KEYS: Final = {
     "stream": ("fog:history:log",),
     "zset": (
         *("fog:budget:buckets", "fog:budget:evictable", "fog:budget:ledger", "fog:flow:due", "fog:flow:resumed"),
-        *("fog:limit:keyed", "fog:limit:names", "fog:schedule:failing", "fog:schedule:ids"),
+        *("fog:schedule:failing", "fog:schedule:ids"),
     ),
 }
 """The keys on which the work of all services depends, by type. Most roles lack permission to replace them."""

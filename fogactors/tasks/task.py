@@ -53,6 +53,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.tasks.context import AttemptContext, AttemptInfo, step_decoder
+from fogactors.tasks.limit import Limit, LimitKey, SharedLimit
 from fogactors.tasks.payloads import values
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.placement import Placement, check_label
@@ -69,7 +70,6 @@ from fogactors.wire.calls import (
     Decoder,
     Function,
     Parameter,
-    fingerprint,
     from_json,
     is_json,
     reason,
@@ -106,85 +106,6 @@ _NAME_LIMIT: Final = 200
 _MAX_SUGGESTED: Final = 3
 _MAX_LISTED: Final = 5
 
-LEASE_S: Final = 15.0
-"""The default lease duration for a concurrency permit, in seconds.
-
-If a worker crashes, its permits expire after this time.
-"""
-
-_UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
-_RATE: Final = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?)/([1-9]\d{{0,3}})?({'|'.join(_UNITS_S)})")
-
-
-class Limit(Struct, frozen=True):
-    """The concurrency and rate limits of one task, across all workers.
-
-    Attributes:
-        at_once: The maximum number of concurrent attempts, or 0 for no limit.
-        interval_s: The minimum number of seconds between the starts of consecutive attempts, or 0 for no limit.
-        per: The path to a parameter or to one of its fields. Each distinct value is limited separately.
-    """
-
-    at_once: int
-    interval_s: float
-    per: tuple[str, ...]
-
-    @classmethod
-    def parse(cls, options: DefinitionOptions, parameters: Collection[str]) -> Limit | None:
-        """Build a limit from the `@task` options, or return `None` if they specify no limit. Raises `ValueError`."""
-        at_once = options.get("at_once")
-        rate = options.get("rate")
-        per = options.get("per")
-        if at_once is None and rate is None:
-            if per is not None:
-                raise ValueError("per= requires a concurrency or rate limit, such as at_once=1 or rate='10/s'")
-            return None
-        if at_once is not None and (type(at_once) is not int or at_once < 1):
-            raise ValueError(f"at_once must be a whole number of at least 1, not {at_once!r}")
-        path = _field_path(per, parameters)
-        interval_s = 0.0 if rate is None else _interval_s(rate)
-        return cls(at_once or 0, interval_s, path)
-
-    def key(self, arguments: Mapping[str, Any]) -> str:
-        """Return a hash of the argument named by the `per` option. Raises `ValueError` if the named field is missing.
-
-        The value is hashed so that task arguments are not exposed in the store.
-        """
-        value: Any = arguments
-        for name in self.per:
-            try:
-                if isinstance(value, Mapping):
-                    value = cast("Any", value[name])
-                else:
-                    value = getattr(value, name)
-            except (KeyError, AttributeError):
-                raise ValueError(f"the argument has no field {name!r}") from None
-        return fingerprint(value)
-
-
-def _field_path(per: object, parameters: Collection[str]) -> tuple[str, ...]:
-    """Split the `per` option into a parameter name and field names. Raises `ValueError`."""
-    if per is None:
-        return ()
-    path = tuple(str(per).split("."))
-    if path[0] not in parameters or not all(path):
-        names = ", ".join(parameters) or "(none)"
-        raise ValueError(
-            f"per must be a parameter name or a field path such as 'parameter.field', not {per!r}; "
-            f"the task's parameters are: {names}"
-        )
-    return path
-
-
-def _interval_s(rate: object) -> float:
-    """Convert a rate such as `300/15min` to the seconds between two starts. Raises `ValueError`."""
-    match = _RATE.fullmatch(str(rate))
-    if match is None or not float(match[1]):
-        raise ValueError(f"rate must be a positive number per s, min, h or d, e.g. '10/s' or '300/15min', not {rate!r}")
-    starts, units, unit = match.groups()
-    period_s = int(units or 1) * _UNITS_S[unit]
-    return period_s / float(starts)
-
 
 class _CommonOptions(TypedDict, total=False):
     priority: Priority
@@ -211,6 +132,8 @@ class DefinitionOptions(_CommonOptions, total=False):
     at_once: int | None
     rate: str | None
     per: str | None
+    keep_latest: int | None
+    limit: SharedLimit | None
     registry: Registry | None
 
 
@@ -373,7 +296,7 @@ class TaskDef(Generic[P, R]):
 
     find_service: Callable[[], SubmitsTasks] | None = None
     limit: Limit | None = None
-    """The limit defined by the `at_once`, `rate` and `per` options, if any."""
+    """The limit defined by the `at_once`, `rate`, `per`, `keep_latest` and `limit` options, if any."""
     soft_time_limit: float | None = None
     """The number of seconds after which `SoftTimeLimitExceeded` is raised in the task, if any."""
     at_most_once = False
@@ -704,17 +627,14 @@ class TaskDef(Generic[P, R]):
             return None
         return None
 
-    def limit_key(self, raw: Raw) -> str:
-        """Return the key under which a call counts toward a `per` limit, or `""` if the task has no such limit.
-
-        Raises `TaskArgumentError` if the key cannot be read from the arguments.
-        """
+    def limit_key(self, raw: Raw) -> LimitKey:
+        """Return the key under which a call counts toward its limit. Raises `TaskArgumentError`."""
         if self.limit is None or not self.limit.per:
-            return ""
+            return LimitKey()
         try:
             return self.limit.key(self._arguments.by_name(values.inflate(raw)))
         except Exception as error:  # Reading a property of an argument may raise any exception.
-            raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
+            raise TaskArgumentError(f"task {self.name}: per={self.limit.per!r}: {reason(error)}") from error
 
     def bind(self, task: TaskMessage) -> Decoded:
         """Return the `(args, kwargs)` for one attempt, including the injected context and resources.
@@ -935,7 +855,17 @@ class Registry:
                 f"give {definition.module}.{definition.qualname} a different name with @task(name=...)",
                 code="duplicate",
             )
+        if existing is None and definition.limit is not None:
+            self._check_limit(definition.name, definition.limit)
         self._tasks[definition.name] = definition
+
+    def _check_limit(self, name: str, limit: Limit) -> None:
+        for other in self._tasks.values():
+            if other.limit is not None and other.limit.conflicts_with(limit):
+                raise TaskDefinitionError(
+                    f"task {name}: {other.name} already has a different limit named {limit.name!r}; "
+                    "pass the same SharedLimit to both tasks, or rename one of the limits"
+                )
 
     def get(self, name: str) -> TaskDef[..., Any]:
         """Return the task with the given name. If there is none, raise `UnknownTask` and suggest similar names."""
@@ -1075,8 +1005,11 @@ class TaskDecorator:
             at_once: The maximum number of concurrent attempts across all workers. Unlimited by default.
             rate: The maximum rate at which attempts start across all workers, such as `10/s`, `5/min`, `300/15min` or
                 `2/d`. The starts are evenly spaced. Unlimited by default.
-            per: The name of a parameter, or a path to one of its fields, such as `order.customer`. The `at_once` and
-                `rate` limits then apply separately to each distinct value.
+            per: The name of a parameter, or a path to one of its fields, such as `order.customer`. Each distinct value
+                is a *key*. Keys take turns, and `at_once`, `rate` and `keep_latest` apply to each key separately.
+            keep_latest: The maximum number of waiting tasks. A newer task replaces the oldest one, whose handle raises
+                `TaskReplaced`. Unlimited by default.
+            limit: A `SharedLimit`, which replaces `at_once` and `rate` with a limit that other tasks also use.
             unique: Set to `"args"` to prevent duplicates. Submitting the task again with equal arguments returns the
                 handle of the first submission instead of creating a new task, unless the first task has failed or was
                 cancelled.
@@ -1132,7 +1065,7 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., 
     task_class = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
     definition = task_class(function, name, module, mode, settings)
     try:
-        definition.limit = Limit.parse(options, function.parameters)
+        definition.limit = Limit.parse(name, options, function.parameters)
         definition.soft_time_limit = _soft_time_limit(to_seconds(options.get("soft_time_limit")), definition)
     except ValueError as error:
         raise function.definition_error(str(error)) from None

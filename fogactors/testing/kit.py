@@ -27,7 +27,7 @@ import math
 import os
 import random
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -51,6 +51,7 @@ from fogactors.errors import ActorDead, ActorError, ConfigError
 from fogactors.features.actors.define import dead_letter_names
 from fogactors.features.actors.queries import QUERY
 from fogactors.features.deadletters.policy import DlqConfig
+from fogactors.features.limits import store as limits
 from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.features.schedules.rules import RunSubmitted
 from fogactors.features.schedules.scheduler import Scheduler
@@ -91,8 +92,6 @@ BACKOFF: Final = Backoff(first_s=0.05, max_s=0.2)
 
 _SHORT_WAIT_S = 8.0
 """The longest wait for a rate limit that is skipped even if other tasks are running, in seconds."""
-_RATE_POLL_S = 0.02
-"""The interval in seconds at which to check whether the wait for a rate limit can be skipped."""
 _POLL_S = 0.005
 _ACTOR_POLL_S = 0.001
 _ASYNC_POLL_S = 0.02
@@ -507,7 +506,13 @@ async def fog(
     clock = SkewedClock(start)
     failures = Failures()
     registry = FailingRegistry(registry, failures)
-    broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
+    keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, defers_steps=False)
+
+    def skip(seconds: float) -> None:
+        if not keyspace.has_limited_tasks.is_set():  # Otherwise, `_skip_limit_waits` advances the clock.
+            clock.advance(seconds)
+
+    broker = MemoryBroker(clock=clock.monotonic, skip=skip if skip_delays else None)
     url = register_broker(broker)
     settings = _in_memory(project, url, tiers, executor["payloads"])
     if history:
@@ -518,15 +523,6 @@ async def fog(
         limit = queue_limit(settings, service) if service else TIER_MAX_LENGTH
         broker.declare(topology_of(settings, tier_max_length=limit))
 
-        def skip_for_rate(seconds: float) -> bool:
-            # Skip short waits for a rate limit immediately. `_skip_rate_waits` skips longer waits when no task can run.
-            if not skip_delays or seconds > _SHORT_WAIT_S:
-                return False
-            clock.advance(seconds)
-            broker.clock_moved()
-            return True
-
-        keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate, defers_steps=False)
         keyspace.max_memory = settings.store.memory_mb * 1024 * 1024
         register_keyspace(url, keyspace)
 
@@ -606,7 +602,7 @@ async def fog(
             )
             async with OwnedTaskGroup("test system") as skipper:
                 if skip_delays:
-                    skipper.start_soon(_skip_rate_waits, system, serve)
+                    skipper.start_soon(_skip_limit_waits, system)
                 yield system
     # Check after shutdown, and only if the test succeeded, so that this error never hides an earlier one.
     if unused := failures.unused():
@@ -638,25 +634,23 @@ def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
     return serve_metrics(config.host, config.port, reports)
 
 
-async def _skip_rate_waits(system: Fog, tiers: Iterable[str]) -> None:
-    """Advance the clock whenever all delivered tasks are waiting for a limit, until cancelled.
-
-    The broker cannot detect this by itself, because it regards every unsettled delivery as running.
-    """
+async def _skip_limit_waits(system: Fog) -> None:
+    """Advance the clock whenever the fair queues and the broker have only tasks that are not due, until cancelled."""
+    store = system.store
     while True:
-        await system.store.has_rate_waits.wait()
+        await store.has_limited_tasks.wait()
         change = system.broker.next_change()
         if not await stays_idle(change):
             continue
-        limited = 0
-        for tier in tiers:
-            with suppress(ActorError):  # The test may have stopped or killed the executor.
-                load = await system.load(tier)
-                limited += load.limited
-        seconds = min(system.broker.idle_s(limited), system.store.until_next_start_s())
-        can_skip = limited and not change.is_set() and seconds < math.inf
-        system.advance(seconds if can_skip else 0.0)
-        with anyio.move_on_after(_RATE_POLL_S):
+        seconds = store.until_due_s(limits.READY)
+        if seconds > _SHORT_WAIT_S:
+            is_running = store.execute("EXISTS", limits.CLAIMS)
+            seconds = 0.0 if is_running else min(seconds, store.until_due_s(limits.DISMISSED), system.broker.idle_s())
+        if not store.execute("EXISTS", limits.TASKS):
+            store.has_limited_tasks.clear()
+        if 0 < seconds < math.inf:
+            system.advance(seconds)
+        with anyio.move_on_after(_POLL_S):
             await change.wait()
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from itertools import product
 from typing import Any, Final, Literal
 
 from msgspec import json
 
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.features.actors import store as actors
+from fogactors.features.limits import store as limits
 from fogactors.store.holds import holder_key
 from fogactors.store.idempotency import SHARD_PREFIX, claim_key, compact_location
 from fogactors.store.leases import fence_key
@@ -21,8 +23,9 @@ from fogactors.util.clock import monotonic
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskResult
 
-_RATE: Final = "fog:limit:state:"
 _LOCK: Final = "fog:unique:lock:"
+_UNSERVED_S: Final = 0.5
+"""The time in seconds after which a fair queue that is due is assumed to have no worker."""
 
 
 class KitKeyspace(Keyspace):
@@ -34,21 +37,17 @@ class KitKeyspace(Keyspace):
     Args:
         clock: Returns monotonic seconds.
         skipped_s: Returns the total number of seconds that the test has skipped.
-        skip: Called with the number of seconds that a rate-limited task must wait. Returns whether the wait was
-            skipped.
         defers_steps: Whether flow steps may wait for their delays in the store, where time cannot be skipped.
     """
 
     __slots__ = (
         "_aged_s",
         "_keys_aged_ms",
-        "_monotonic",
-        "_rate_waits",
+        "_permits_aged_s",
         "_skew_s",
-        "_skip",
         "_skipped_s",
         "defers_steps",
-        "has_rate_waits",
+        "has_limited_tasks",
     )
 
     def __init__(
@@ -56,20 +55,17 @@ class KitKeyspace(Keyspace):
         clock: Callable[[], float] = monotonic,
         *,
         skipped_s: Callable[[], float] = lambda: 0.0,
-        skip: Callable[[float], bool] = lambda _: False,
         defers_steps: bool = True,
     ) -> None:
         super().__init__(clock)
         self.defers_steps = defers_steps
-        self._monotonic = clock
         self._skipped_s = skipped_s
-        self._skip = skip
         self._keys_aged_ms = 0
         self._skew_s = 0.0
         self._aged_s: dict[str, float] = {}
-        self._rate_waits: dict[tuple[bytes, bytes], float] = {}
-        """The time of the next allowed start, for the channel and key of each rate limit that a task is waiting for."""
-        self.has_rate_waits = asyncio.Event()
+        self._permits_aged_s = 0.0
+        self.has_limited_tasks = asyncio.Event()
+        """Set when a task enters a fair queue."""
 
     def keys(self, pattern: str) -> list[str]:
         """Return the keys that match a glob pattern."""
@@ -134,17 +130,20 @@ class KitKeyspace(Keyspace):
             case [b"EVALSHA", sha, *_] if (_name_of(sha) or "").startswith("actors/"):
                 self._age_actor_keys()
                 return self._execute_with_skipped_time(command)
+            case [b"EVALSHA", sha, *_] if _is_fair_queue_script(sha):
+                self._postpone_permits()
+                reply = self._execute_with_skipped_time(command)
+                if self.execute("EXISTS", limits.TASKS):
+                    self.has_limited_tasks.set()
+                return reply
             case [b"EVALSHA", sha, _, key] if (_name_of(sha) or "").startswith("idempotency/"):
                 self._age(key.decode())
                 return self._execute_with_skipped_time(command)
-            case [b"EVALSHA", sha, key_count, key] if int(key_count):
+            case [b"EVALSHA", _, key_count, key] if int(key_count):
                 self._age(key.decode())
                 if key.startswith(claim_key("").encode()):
                     self._age(_LOCK + key.decode().removeprefix(claim_key("")))
-                reply = super().execute(*command)
-                if reply and _name_of(sha) == "limits/acquire":
-                    return self._after_acquire(command, reply)
-                return reply
+                return super().execute(*command)
             case _:
                 return super().execute(*command)
 
@@ -155,39 +154,41 @@ class KitKeyspace(Keyspace):
         finally:
             self._skew_s = 0.0
 
-    def _after_acquire(self, command: tuple[Argument, ...], reply: Any) -> Any:
-        """If a task must wait for a rate limit, either skip the wait and repeat the command, or record the wait."""
-        position, retry_after_s, rate_s = map(float, reply[:3])
-        if position == 0 and retry_after_s == rate_s and self._skip(rate_s):
-            return self.execute(*command)
-        if rate_s:
-            _, limit_key, _, channel = to_bytes(command[5:9])
-            self._rate_waits[channel, limit_key] = self._skewed_now() + rate_s
-            self.has_rate_waits.set()
-        return reply
+    def _postpone_permits(self) -> None:
+        """Add the skipped time to the leases of permits, because workers renew them in real time."""
+        shift_s = self._skipped_s() - self._permits_aged_s
+        self._permits_aged_s += shift_s
+        if shift_s:
+            for expires, permit in list(self.database.collection("zset", limits.CLAIMS.encode()).order):
+                self.execute("ZADD", limits.CLAIMS, expires + shift_s, permit)
 
     def _time(self) -> list[bytes]:
-        """Return the reply to `TIME`. In scripts for actors and idempotency keys, it includes the skipped time."""
+        """Return the reply to `TIME`. For actors, limits and idempotency keys, it includes the skipped time."""
         if not self._skew_s:
             return super()._time()
         now_us = round((self.database.now + self._skew_s) * 1e6)
         seconds, microseconds = divmod(now_us, 1_000_000)
         return [b"%d" % seconds, b"%d" % microseconds]
 
-    def until_next_start_s(self) -> float:
-        """Return the time until a rate limit lets a waiting task start, or infinity if no task is waiting for one."""
-        return max(0.0, min(self._rate_waits.values(), default=math.inf) - self._skewed_now())
+    def until_due_s(self, *prefixes: str) -> float:
+        """Return the time until a schedule of the fair queues with one of these prefixes is due. It may be infinite."""
+        waits_s = [wait_s for name, wait_s in self._schedule_waits().items() if name.startswith(prefixes)]
+        return max(0.0, min((wait_s for wait_s in waits_s if wait_s > -_UNSERVED_S), default=math.inf))
+
+    def _schedule_waits(self) -> dict[str, float]:
+        """Return the time until each schedule of the fair queues is due."""
+        schedules = self.keys(f"{limits.READY}*") + self.keys(f"{limits.DISMISSED}*")
+        now = self.database.now + self._skipped_s()
+        return {name: float(self.execute("ZRANGE", name, 0, 0, "WITHSCORES")[1]) - now for name in schedules}
 
     def clock_moved(self) -> None:
-        """Wake actors and the tasks whose rate limit allows a start, because workers' timers run in real time."""
+        """Wake actors and fair queues, because workers' timers run in real time."""
         for service in self._actor_services():
             self.publish(actors.wake_channel(service), "{}")
-        for (channel, key), due in list(self._rate_waits.items()):
-            if due <= self._skewed_now():
-                del self._rate_waits[channel, key]
-                self.execute("PUBLISH", channel, json.encode({"subject": key.decode()}))
-        if not self._rate_waits:
-            self.has_rate_waits.clear()
+        services = {name.decode().partition(" ")[0] for name in self.execute("HKEYS", limits.LIMITS)}
+        for service, (schedule, wait_s) in product(services, self._schedule_waits().items() if services else ()):
+            notification = limits.ScheduleDue(schedule, max(0.0, wait_s))
+            self.publish(limits.CHANNEL + service, json.encode(notification).decode())
 
     def busy_actors(self, *, awaits: bool = False) -> list[str]:
         """Return the addresses of the actors that have messages. With `awaits`, include those with pending outcomes."""
@@ -214,26 +215,22 @@ class KitKeyspace(Keyspace):
         for key in self.keys(f"{actors.PREFIX}reply:*"):
             self.execute("PEXPIRE", key, self.execute("PTTL", key) - shift_ms)
 
-    def _skewed_now(self) -> float:
-        return self._monotonic() + self._skipped_s()
-
     def _age(self, key: str) -> None:
-        """Backdate a rate limit key or an idempotency key to account for the time that the test has skipped.
+        """Backdate an idempotency key to account for the time that the test has skipped.
 
-        The key's timestamps are moved back by the amount of time that the test has skipped since the key was last used.
+        The key's expiry time is moved back by the amount of time that the test has skipped since the key was last used.
         """
-        if not key.startswith((_RATE, claim_key(""), _LOCK)):
+        if not key.startswith((claim_key(""), _LOCK)):
             return
         seconds = self._skipped_s() - self._aged_s.get(key, 0.0)
         self._aged_s[key] = self._skipped_s()
         if not seconds or not self.execute("EXISTS", key):
             return
-        if key.startswith(_RATE):
-            fields = self.database.collection("hash", key.encode()).fields
-            for name in (b"next_start", b"moved", b"hurry_until"):
-                fields[name] = repr(float(fields[name]) - seconds).encode()
-        else:
-            self.execute("PEXPIRE", key, self.execute("PTTL", key) - round(seconds * 1000))
+        self.execute("PEXPIRE", key, self.execute("PTTL", key) - round(seconds * 1000))
+
+
+def _is_fair_queue_script(sha: bytes) -> bool:
+    return (_name_of(sha) or "").rpartition("/")[0] == "limits"
 
 
 def _name_of(sha: bytes) -> str | None:

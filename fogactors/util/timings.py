@@ -53,13 +53,8 @@ class Timings(Struct, frozen=True, kw_only=True):
     """Timeout for another submitter to confirm its claim on an idempotency key, in seconds."""
     executor_tick_s: float = 1.0
     """Interval between an executor's periodic checks."""
-    limit_poll_s: float = 2.0
-    """Interval in seconds at which the first task in a limit's waiting list polls the store.
-
-    Polling is needed in case a wake-up notification was lost.
-    """
-    limit_renew_s: float = 10.0
-    """Interval in seconds at which a worker announces its limits and renews the tickets of its waiting tasks."""
+    limit_poll_s: float = 10.0
+    """Interval in seconds at which a worker announces its limits, and checks the fair queues for missed changes."""
     step_wait_s: float = 60.0
     """Maximum time in seconds that `ctx.step` waits for an unavailable store. The task is then requeued."""
     stuck_grace_s: float = 15.0

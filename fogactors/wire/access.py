@@ -40,6 +40,7 @@ from fogactors.wire.topology import (
     TASK_CONTROL,
     TASK_QUEUES,
     TASKS,
+    TIER_BACKUPS_PREFIX,
     WORK_PREFIX,
     Topology,
     due_queue,
@@ -214,6 +215,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "tier-executor": Grant(
         write=(RESULTS, REPLIES, METRICS, DLX, TASKS, *_RETRY, CANCELLATIONS),
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS),
+        declares=(TIER_BACKUPS_PREFIX,),
         tasks=True,
         control=True,
         redis=_EXECUTE,
@@ -233,7 +235,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:history:limits +hset",
             # The reaper replaces the shared keys that have the wrong type. See `fogactors.store.damage`.
-            "~fog:budget:* ~fog:history:* ~fog:flow:due ~fog:flow:resumed ~fog:limit:keyed ~fog:limit:names "
+            "~fog:budget:* ~fog:history:* ~fog:flow:due ~fog:flow:resumed "
             "~fog:schedule:failing ~fog:schedule:ids ~fog:actor:types ~fog:beats ~fog:nodes ~fog:paused "
             "~fog:damage:reports +type +unlink",
             _REPORT_DAMAGE,
@@ -330,6 +332,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "operator": Grant(
         write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, DLQ_STREAM),
         read=(_ALL,),
+        inspects=(WORK_PREFIX,),  # `fogactors purge` republishes the backups of the tasks that it keeps.
         control=True,
         broker_tags=("monitoring",),
         redis=(

@@ -83,6 +83,7 @@ if TYPE_CHECKING:
         "gathered",  # The flow ends with a gather, whose results are stored with the flow.
         "flow_cancelled",  # The step was cancelled along with its flow.
         "flow_failed",  # The step did not start, because its flow had failed.
+        "replaced",  # The task did not start, because its `keep_latest` option replaced it with a newer task.
     ]
     """The kind of a result that needs special handling. Programs match this code, and never the note."""
 else:
@@ -431,7 +432,6 @@ class Load(Struct, kw_only=True, omit_defaults=True):
         cpu_used, memory_used_mb: The resources reserved by running tasks.
         running: The number of tasks that have started and are not yet settled, or that have a stuck thread.
         waiting: The number of delivered tasks that have not started.
-        limited: The number of waiting tasks that are waiting for a permit rather than for capacity.
         unrecorded: The number of results that were sent to `results.pending` because the store was unavailable.
         unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
             These tasks are left for other workers.
@@ -449,7 +449,6 @@ class Load(Struct, kw_only=True, omit_defaults=True):
     memory_used_mb: Count = 0
     running: Count = 0
     waiting: Count = 0
-    limited: Count = 0
     unrecorded: Count = 0
     unknown: tuple[Text, ...] = ()
     stuck: dict[Text, Count] = {}
@@ -638,17 +637,38 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
     has_flow_backpressure: bool = False
 
 
+class KeyBacklog(Struct, frozen=True):
+    """The tasks that are waiting for one key of a limit.
+
+    Attributes:
+        key: The `per` argument and the start of its value, such as `tenant=acme`.
+        oldest_s: How long the oldest task has waited in its list, in seconds.
+        wait_s: The estimated time until the last task starts, or `None` if it is unknown.
+    """
+
+    key: Text
+    waiting: Count
+    running: Count
+    oldest_s: float
+    wait_s: float | None = None
+
+
 class LimitBacklog(Struct, kw_only=True, frozen=True):
-    """The tasks that are waiting for one task function's limit, across all of its keys.
+    """The tasks that are waiting for one limit, across all of its keys.
 
     Attributes:
         service: The name of the service, or an empty string for a task that is defined with `@task`.
-        task: The name of the task.
+        task: The name of the task, or of the `SharedLimit`.
         at_once: The concurrency limit that is in effect, if any.
         interval_s: The minimum time between starts that is in effect, if any.
+        keep_latest: The maximum number of waiting tasks per key that is in effect, if any.
         waiting: The number of waiting tasks.
-        is_partial: Whether `waiting` is a lower bound, because the store lacks the memory to track every waiting task.
-        wait_s: The estimated time until the last waiting task starts, or `None` if no run has finished yet.
+        is_partial: Whether `waiting` is a lower bound, because some tasks have recently overflowed to the broker.
+        wait_s: The estimated time until the last waiting task starts, or `None` if it is unknown.
+        oldest_s: How long the oldest task of the largest keys has waited, or `None` if it is unknown.
+        replaced: The total number of tasks that `keep_latest` has replaced.
+        queues: The number of waiting tasks in each queue.
+        keys: The largest keys, if the limit has any.
     """
 
     service: Text
@@ -658,6 +678,11 @@ class LimitBacklog(Struct, kw_only=True, frozen=True):
     waiting: Count
     is_partial: bool = False
     wait_s: float | None = None
+    oldest_s: float | None = None
+    keep_latest: int | None = None
+    replaced: Count = 0
+    queues: dict[Text, Count] = {}
+    keys: tuple[KeyBacklog, ...] = ()
 
 
 class ActorCounts(Struct, frozen=True):

@@ -112,6 +112,8 @@ WORK_PREFIX: Final = "work."
 """The name prefix for the broker queues that back a task queue: `work.<name>`. See `fogactors.wire.work`."""
 ACTORS_PREFIX: Final = f"{WORK_PREFIX}_actors."
 """The name prefix for the queues that hold messages for durable actors during a store outage."""
+TIER_BACKUPS_PREFIX: Final = f"{WORK_PREFIX}_tiers."
+"""The name prefix for the queue that backs up the fair queues of the tasks that have no service."""
 WORK_MAX_LENGTH: Final = 1_000_000
 """The default length limit of a service's queue. A full queue rejects new tasks."""
 WORK_MAX_MB: Final = 1024

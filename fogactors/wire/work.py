@@ -20,6 +20,7 @@ from fogactors.wire.topology import (
     ACTORS_PREFIX,
     CONSUMER_TIMEOUT_S,
     TASK_QUEUES,
+    TIER_BACKUPS_PREFIX,
     TIER_MAX_LENGTH,
     WORK_PREFIX,
     Binding,
@@ -30,6 +31,7 @@ from fogactors.wire.topology import (
 )
 
 _SUFFIX: Final[dict[Priority, str]] = {"high": ".high", "normal": "", "low": ".low"}
+_BACKUPS: Final = "_backups"
 
 
 def priority_of(number: int) -> Priority:
@@ -64,6 +66,18 @@ def actor_service(queue: str) -> str | None:
     if not queue.startswith(ACTORS_PREFIX):
         return None
     return queue.removeprefix(ACTORS_PREFIX)
+
+
+def backup_queue(name: str) -> str:
+    """Return the name of the queue that backs up the fair queues of a service. The tier queues have an empty name."""
+    if not name:
+        return f"{TIER_BACKUPS_PREFIX}{_BACKUPS}"
+    return f"{WORK_PREFIX}{name}.{_BACKUPS}"
+
+
+def is_backup_queue(queue: str) -> bool:
+    """Return whether a queue is a `backup_queue`."""
+    return queue.startswith(WORK_PREFIX) and queue.endswith(f".{_BACKUPS}")
 
 
 def work_topology(name: str, exchange: str = TASK_QUEUES, *, levels: bool = False) -> Topology:

@@ -27,8 +27,19 @@ RETIRED = {
     # The state `scheduled` was added. Only gateways send a status to another version, and they never send this state.
     "task_status.state: 'cancelled' | 'expired' | 'failed' | 'succeeded' | 'worker_lost' | 'queued or unknown' | "
     "'result_expired' | 'running' | 'waiting' (required)",
+    # No limited task waits in a worker any longer. The field has a default, and unknown fields are ignored.
+    *(f"{load}.limited: int(ge=0, le={2**53}) = 0" for load in ("heartbeat", "inspection.load", "metrics.tiers[]")),
 }
 """The lines of released golden files that no longer apply. Explain why each change is compatible."""
+
+RETIRED_PATTERN = re.compile(
+    r"limit_changed\b|\w+ fog:limit:(keyed|keys|names|permits|rule|state|statuses|tickets|waiting)\b"
+)
+"""The notification and the records of the limiter that fair queues have replaced.
+
+Its tasks stayed in the broker, and its records expire. `test_data_directory.py` shows that those tasks still run, and
+`tests/features/limits/test_store.py` shows that a rate continues from `fog:limit:state`.
+"""
 
 PRIVATE = (
     # The processes of one worker always run the same version.
@@ -37,8 +48,6 @@ PRIVATE = (
     "fogactors.tasks.logs.records.LogStyle",
     "fogactors.tasks.context.AttemptInfo",
     "fogactors.tasks.timeshare.QueueUsage",
-    # Only the process that runs a script reads its reply.
-    "fogactors.features.limits.store.PermitWait",
     # These modules read the output of other programs, or a subset of the fields of a covered message.
     "fogactors.roles.cluster.",
     "fogactors.runtime.config.",
@@ -49,7 +58,7 @@ PRIVATE = (
 """The modules and structs that the golden files do not cover."""
 
 TRANSIENT = """
-    fog:actor:wake: fog:budget:probe fog:cluster:events fog:done: fog:done:probe fog:limit:turns: fog:probe:a
+    fog:actor:wake: fog:budget:probe fog:cluster:events fog:done: fog:done:probe fog:limit:due: fog:probe:a
     fog:probe:b fog:replication fog:sites:certificate
 """
 """The channels, and the keys that hold no persistent data."""
@@ -57,7 +66,7 @@ UNRECORDED = """
     fog:actor:crashes: fog:actor:migrated fog:actor:suspects: fog:attempt:released: fog:attempt:threads: fog:budget:lead
     fog:format fog:payload:idle fog:payload:part: fog:payload:shortages fog:schedule:failing fog:window:waiting:
     fog:cluster: fog:cluster:blank: fog:cluster:recovering fog:cluster:stopping fog:cluster:watch fog:incarnation:
-    rabbitmq:cluster:members rabbitmq:node:
+    rabbitmq:cluster:members rabbitmq:node: fog:limit:dismissed: fog:limit:idle fog:limit:state: fog:limit:statuses
 """
 """The keys that the scenario does not write. Most need a fault or a cluster. Only their names are checked."""
 
@@ -76,7 +85,8 @@ def test_formats_match_the_newest_golden_files(current: dict[str, set[str]], nam
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", FILES)
 def test_released_formats_are_only_extended(current: dict[str, set[str]], name: str, release: str):
-    assert read_lines(release, name) - current[name] - RETIRED == set()
+    missing = read_lines(release, name) - current[name] - RETIRED
+    assert {line for line in missing if not RETIRED_PATTERN.match(line)} == set()
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -28,6 +28,7 @@ from tests.simulation.world import CLOCK_UNIT_S, START, since_start_s
 
 ATTEMPTS = 3
 AT_ONCE = 2
+FAIR_RUN_S = 0.3
 RATE_PER_S = 4
 TICK_S = 2
 TIMER_S = 3
@@ -182,6 +183,18 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     @task(at_once=AT_ONCE, per="key")
     async def limited(job: str, seconds: float, key: int, ctx: Context = Context()) -> int:
         return await sleep(f"limited {key}", job, seconds, ctx)
+
+    @task(at_once=1, per="job")
+    async def ordered(job: str, number: int, ctx: Context = Context()) -> int:
+        return await sleep(f"ordered {number}", job, 0.05, ctx)
+
+    @task(per="key")
+    async def fair(job: str, key: str, ctx: Context = Context()) -> int:
+        return await sleep(f"fair {key.rpartition(' ')[2]}", job, FAIR_RUN_S, ctx)
+
+    @task(at_once=1, per="job", keep_latest=1)
+    async def latest(job: str, number: int, ctx: Context = Context()) -> int:
+        return await sleep(f"latest {number}", job, 0.5, ctx)
 
     @task(rate=f"{RATE_PER_S}/s")
     async def paced(job: str, ctx: Context = Context()) -> int:

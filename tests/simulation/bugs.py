@@ -54,9 +54,11 @@ BUGS = {
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
     "release-permit-twice": Bug(
-        "  checked('ZREM', permits, holder)\n  if ran > 0",
-        "  checked('ZREM', permits, holder)\n  redis.call('ZPOPMIN', permits)\n  if ran > 0",
+        "state.running = math.max(0, state.running - 1)", "state.running = math.max(0, state.running - 2)"
     ),
+    "newest-first": Bug("or next_position(state, task)", "or math.floor((4e9 - now) * 1e6)"),
+    "no-turns": Bug("      scores[key] = back\n", "      scores[key] = 0\n"),
+    "no-backup": Bug("            await self._backups.publish(reply.backup_id, tasks)\n", ""),
     "overwrite-step": Bug("return stored or value\n", "return value\n"),
     "new-id-for-claimed-key": Bug("            task.id = claim.task_id\n", ""),
     "idle-after-slowdown": Bug(

@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections.abc import Iterable
 
+from fogactors.tasks.limit import LEASE_S
 from fogactors.wire.topology import TASK_QUEUES, Binding
 from tests.simulation.history import Run
 from tests.simulation.network import Link, Socket
@@ -29,6 +30,7 @@ FAULTS = (
     "clock_step",
     "delete_topology",
     "slowdown",
+    "lose_fair_queues",
 )
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
@@ -144,6 +146,13 @@ class Nemesis:
         await asyncio.sleep(seconds)
         self._full_periods -= 1
         self._system.keyspace.full = self._full_periods > 0
+
+    async def lose_fair_queues(self, _: float) -> None:
+        """Delete the fair queues. The rest of the store is kept, because the other features' guarantees rely on it."""
+        self._disturb("erase the fair queues of {links}", self._links_to("store"), LEASE_S)
+        self._history.add_outage("store", "permits", LEASE_S)
+        keyspace = self._system.keyspace
+        keyspace.execute("DEL", "fog:limit:none", *keyspace.execute("KEYS", "fog:limit:*"))
 
     async def slowdown(self, seconds: float) -> None:
         """Make a server slow, so that requests are queued even though it keeps replying."""

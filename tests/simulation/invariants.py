@@ -35,6 +35,9 @@ class Guarantee(StrEnum):
     STEP = "Once a step's result is stored, the step does not run again"
     AT_ONCE = "At most `at_once` attempts run concurrently, even if workers are killed."
     RATE = "A `rate` limit applies to all workers combined."
+    KEY_ORDER = "With `at_once=1`, a key's tasks of one priority start in the order in which they entered its list."
+    TURNS = "Keys take turns"
+    KEEP_LATEST = "With `keep_latest=N`, only a key's newest N waiting tasks are kept"
     CAPACITY = "With `--concurrency N`, a worker has capacity for exactly N tasks"
     KEY = "Submissions with the same task name and idempotency key create only one task"
     UNIQUE = 'With `unique="args"`, submissions with equal arguments create only one task'
@@ -110,7 +113,9 @@ def _overlaps(runs: list[Run], limit: int) -> Iterator[list[Run]]:
 def _check_at_once(history: History) -> None:
     by_key = defaultdict(list)
     for run in history.runs:
-        if run.name.startswith("limited") and not was_frozen(history, run, 1.0):  # A frozen worker's permit expires.
+        # A frozen worker's permit expires, and a permit that the store has lost is missing until its renewal.
+        were_permits_lost = history.outages("store", ["permits"], run.started, run.started)
+        if run.name.startswith("limited") and not was_frozen(history, run, 1.0) and not were_permits_lost:
             by_key[run.name].append(run)
     for runs in by_key.values():
         for group in _overlaps(runs, AT_ONCE):
@@ -118,7 +123,7 @@ def _check_at_once(history: History) -> None:
 
 
 def _check_rate(history: History, latency_s: float) -> None:
-    # The limiter compensates for a late start, and a permit can take longer to reach its worker than the next one.
+    # The rate compensates for a late start, and a permit can take longer to reach its worker than the next one.
     shortest_s = (RATE_PER_S + 1) / RATE_PER_S - CATCH_UP_S - 5 * latency_s
     starts = [run for run in history.runs if run.name == "paced" and could_use(history, run, "store")]
     for first, last in zip(starts, starts[RATE_PER_S + 1 :], strict=False):

@@ -17,6 +17,7 @@ import anyio
 from fogactors import Settings
 from fogactors.embedded.store.remote import RemoteTransport
 from fogactors.errors import FogError
+from fogactors.features.limits.store import TASKS as LIMITED_TASKS
 from fogactors.testing import DeadLetters
 from fogactors.util.timings import Timings
 from tests.simulation.faults import SLOW_SERVICE_S, Nemesis
@@ -30,7 +31,7 @@ from tests.simulation.world import Process
 T = TypeVar("T")
 
 SETTLE_S = 600.0
-"""The time limit for all work to finish after the last fault. A limited task may be in a 256-second delay queue."""
+"""The time limit for all work to finish after the last fault. A sweep must also empty the backup queue."""
 SLOWDOWN_S = 12.0
 RECOVERED_S = (10.0, 15.0)
 """The period after a slowdown in which at least half as many operations must finish as start."""
@@ -215,6 +216,7 @@ class _Run:
             for name, depth in depths.items()
             if name.startswith(WORK_QUEUES) or name == "dlq"
         }
+        counts["fair queues"] = self.system.keyspace.execute("HLEN", LIMITED_TASKS)
         counts |= self.system.actor_backlog() | {"site": self.system.site_backlog()}
         return {name: count for name, count in counts.items() if count}
 

@@ -23,6 +23,7 @@ from fogactors.embedded.broker.server.connection import ServerConnection
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.server import StoreServerProtocol
 from fogactors.errors import FogError, StartFailed, leaves
+from fogactors.features.limits.store import TASKS as LIMITED_TASKS
 from fogactors.runtime.boot import retry_start
 from fogactors.runtime.config.settings import Settings, load
 from fogactors.runtime.config.token import encode_token
@@ -32,6 +33,7 @@ from fogactors.runtime.program import Program
 from fogactors.service.client.offload import open_delivery
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
+from fogactors.store.results import result_key
 from fogactors.store.sites import Enrollment
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.cache import Cache
@@ -143,6 +145,13 @@ class System:
         """Record an error that can only be caused by a bug in fogactors."""
         text = error if isinstance(error, str) else "".join(traceback.format_exception(error)).rstrip()
         self.history.require(False, Guarantee.NO_INTERNAL_ERROR, "", text)
+
+    def has_limited_task(self, task_id: str) -> bool:
+        """Return whether a task is in a fair queue."""
+        return bool(self.keyspace.execute("HEXISTS", LIMITED_TASKS, task_id))
+
+    def has_result(self, task_id: str) -> bool:
+        return bool(self.keyspace.execute("EXISTS", result_key(task_id)))
 
     def actor_backlog(self) -> dict[str, int]:
         """Count the actors that have messages, and the timers."""

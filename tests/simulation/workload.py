@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ from sqlalchemy.orm import Session
 
 from fogactors import File, Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError
+from fogactors.tasks.limit import LEASE_S
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import DeadLetter, TaskResult
 from tests.simulation.app import ATTEMPTS, SITE, TIMER_S
@@ -331,6 +333,103 @@ class LimitedTask(PlainTask):
 class PacedTask(PlainTask):
     def submit(self) -> Awaitable[Handle[Any]]:
         return self.app.paced.submit(self.job)
+
+
+class Series(Operation):
+    """Several limited tasks. `results` has the outcome of each confirmed task."""
+
+    results: tuple[TaskResult, ...] = ()
+
+    async def wait(self, handles: list[Handle[Any]]) -> None:
+        self.history.ids[self.job].update(handle.id for handle in handles)
+        self.results = tuple([await retry(partial(handle.outcome, timeout=30)) for handle in handles])
+
+    async def verify(self, state: FinalState) -> None:
+        state.take_dead_letters(self.job)
+        for result in self.results:
+            if result.state == "worker_lost":
+                self.require(self.may_have_crashed(), Guarantee.CRASH_LIMIT, f"{result.task_id} failed")
+            else:
+                self.require(self.is_valid(result), Guarantee.FINISHES, f"{result.task_id} is {result.state}")
+        if self.results:
+            self.check_runs()
+
+    def is_valid(self, result: TaskResult) -> bool:
+        return result.state == "succeeded"
+
+    def check_runs(self) -> None:
+        raise NotImplementedError
+
+    def is_disturbed(self, until: float) -> bool:
+        """Return whether a fault has affected any worker since shortly before this operation started."""
+        since = self.started - LEASE_S - RECOVERY_S
+        has_exit = any(since < each < until + RECOVERY_S for each in self.system.worker_exits)
+        resources = ("broker", "store", "cpu")
+        return has_exit or any(self.history.outages(node, resources, since, until) for node in self.system.workers)
+
+
+class OrderedTasks(Series):
+    """Tasks with one key and `at_once=1`. Each is submitted when the previous one has entered the list."""
+
+    async def run(self) -> None:
+        handles = []
+        for number in range(4):
+            handles.append(await retry(partial(self.app.ordered.submit, self.job, number)))
+            await self.wait_until_moved(handles[-1])
+        await self.wait(handles)
+
+    async def wait_until_moved(self, handle: Handle[Any]) -> None:
+        while not self.system.has_limited_task(handle.id) and not self.system.has_result(handle.id):  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+    def check_runs(self) -> None:
+        runs = self.runs()
+        names = [run.name for run in runs]
+        if runs and not self.is_disturbed(runs[-1].started):  # A task that lost its permit is requeued with a delay.
+            firsts = list(dict.fromkeys(names))
+            self.require(firsts == sorted(firsts), Guarantee.KEY_ORDER, f"the tasks started in the order {names}")
+
+
+class TwoTenants(Series):
+    """A burst for one key, and then a task for another key."""
+
+    async def run(self) -> None:
+        self.slots = self.system.plan.workers * self.system.plan.concurrency
+        fair = self.app.fair
+        calls = [fair.call(self.job, f"{self.job} large") for _ in range(min(24, 4 * self.slots))]
+        handles = await self.app.service.submit_many(calls)
+        handles.append(await fair.submit(self.job, f"{self.job} small"))
+        while not self.system.has_limited_task(handles[-1].id) and not self.system.has_result(handles[-1].id):  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+        self.entered = self.now
+        await self.wait(handles)
+
+    def check_runs(self) -> None:
+        for small in self.runs("fair small")[:1]:
+            ahead = sum(self.entered < run.started < small.started for run in self.runs("fair large"))
+            # Each slot may already have a claim, and the large key may get one more turn.
+            is_fair = ahead <= self.slots + 1 or self.is_disturbed(small.started)
+            self.require(is_fair, Guarantee.TURNS, f"{ahead} tasks of the large key started first")
+
+
+class LatestFrames(Series):
+    """A burst for a key that keeps only its latest task."""
+
+    async def run(self) -> None:
+        handles = []
+        for number in range(5):
+            handles.append(await self.app.latest.submit(self.job, number))
+            await asyncio.sleep(0.05)
+        await self.wait(handles)
+
+    def is_valid(self, result: TaskResult) -> bool:
+        return result.state == "succeeded" or result.code == "replaced"
+
+    def check_runs(self) -> None:
+        if not self.history.unknown_downtime_s() and "clock_step" not in self.system.plan.faults:
+            self.require(self.results[-1].code != "replaced", Guarantee.KEEP_LATEST, "the newest task was replaced")
+        if self.runs() and not self.is_disturbed(self.runs()[-1].started):
+            self.require(len(self.runs()) <= 3, Guarantee.KEEP_LATEST, f"{len(self.runs())} of 5 tasks ran")
 
 
 class KeyedTask(PlainTask):
@@ -868,7 +967,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "retries": (RetriedTask,),
     "steps": (TaskWithStep,),
     "flows": (Flow, ResumedFlow),
-    "limits": (LimitedTask, LimitedTask, PacedTask),
+    "limits": (LimitedTask, LimitedTask, PacedTask, PacedTask, OrderedTasks, TwoTenants, LatestFrames),
     "keys": (KeyedTask, UniqueTask, RepeatedId),
     "schedules": (PlainTask,),  # The workers submit the scheduled runs, which compete with these tasks.
     "cancellation": (CancelledTask, CancelledTask, CancelledFlow),

@@ -14,7 +14,8 @@ from fogactors.errors import StoreError, StoreFull, TaskResultError
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, START, FlowNode
 from fogactors.features.flows.store import FlowStore
-from fogactors.features.limits.store import FRONT, KEY_SHARE, TICKET_SHARE, LimitStore, Permit, limit_backlogs
+from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.store import SHARE, Rule
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.store import AttemptStart, Store
@@ -24,6 +25,7 @@ from fogactors.store.statuses import WAITING_SHARE, StatusUpdate
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.messages import DeadLetterUpdate, TaskResult
 from tests.features.flows import test_store as flows
+from tests.features.limits.holder import Holder, entry
 from tests.features.schedules.test_store import stored
 from tests.support.errors import Mentions
 
@@ -674,58 +676,53 @@ async def test_deleting_every_key_frees_all_counted_memory(store, keyspace):
     assert keyspace.database.memory_bytes == 0
 
 
-@pytest.mark.expensive
-async def test_backlog_of_a_limit_stops_growing_but_accepts_urgent_tasks(store):
-    def permit(number: int, level: int = 1) -> Permit:
-        return Permit("shop work ", "channel", f"{number:05}", str(number), 1, 0.0, 600, level)
+async def add_all(store: Store, entries) -> int:
+    """Add tasks with messages of a typical size, and return how many were accepted."""
+    return sum(await Holder(store).add(*entries, body=b"x" * 400))
 
-    for number in range(FRONT + 100):
-        await LimitStore(store).acquire(permit(number))
+
+async def test_large_key_overflows_and_leaves_room_for_other_keys(store):
+    assert 100 < await add_all(store, (entry(number, key="large") for number in range(1000))) < 500
+    assert await add_all(store, (entry(f"small-{number}", key="small") for number in range(50))) == 50
     [backlog] = await limit_backlogs(store)
-    assert 100 < backlog.waiting < FRONT
     assert backlog.is_partial
-    await LimitStore(store).release(permit(0), 1.0)
-    assert await LimitStore(store).acquire(permit(2 * FRONT, level=0)) is None
 
 
-def limited(task: str, number: int, *, key: object = "", interval_s: float = DAY) -> Permit:
-    return Permit(f"shop {task} {key}", "channel", f"{number:020} 0:{number:020}", str(number), 0, interval_s, 15)
-
-
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_backlogs_of_all_limits_have_one_share(store, keyspace):
-    for task in "abcde":
-        for number in range(400):
-            await LimitStore(store).acquire(limited(task, number))
-    assert keyspace.database.memory_bytes < 1.3 * TICKET_SHARE * LIMIT
-    assert [each.task for each in await limit_backlogs(store)] == list("abcde")
+    for limit in "abcde":
+        assert await add_all(store, (entry(f"{limit}-{n}", key=str(n // 2), limit=limit) for n in range(400)))
+    assert keyspace.database.memory_bytes < 1.3 * SHARE * LIMIT
+
+
+async def test_task_that_can_start_is_accepted_when_its_limit_overflows(store):
+    await add_all(store, (entry(number, key=str(number // 20)) for number in range(1000)))
+    assert await Holder(store).add(entry("waits", key="0"), entry("starts", key="new")) == [False, True]
 
 
 @pytest.mark.expensive
-async def test_new_key_waits_while_the_keys_of_its_limit_use_their_share(store, keyspace):
-    waits = [await LimitStore(store).acquire(limited("a", key, key=key, interval_s=60)) for key in range(400)]
-    assert 50 < waits.count(None) < 200
-    assert keyspace.database.memory_bytes < (KEY_SHARE + TICKET_SHARE) * LIMIT
-    assert (
-        await LimitStore(store).acquire(limited("a", 400, key=0, interval_s=60)) is not None
-    )  # The rate still applies.
-    assert [await LimitStore(store).acquire(limited("b", key, key=key)) for key in range(10)] == [None] * 10
+async def test_new_key_waits_while_the_rates_of_other_keys_use_the_share(store, keyspace):
+    holder = Holder(store)
+    rule = Rule(interval=60)
+    number = 0
+    while claimed := await holder.claim(entries=[entry(number, rule, key=str(number))]):
+        await holder.finish(*claimed)
+        number += 1
+    assert number > 200
+    assert keyspace.database.memory_bytes < SHARE * LIMIT
+
     keyspace.now += 61
-    assert await LimitStore(store).acquire(limited("a", 399, key=399, interval_s=60)) is None
+    await holder.announce(rule)
+    assert await holder.claim(entries=[entry("new", rule, key="new")]) == ["new"]
 
 
-@pytest.mark.expensive
-async def test_idle_keys_are_evicted_for_new_keys(store, keyspace):
-    for key in range(400):
-        permit = replace(limited("a", key, key=key, interval_s=0), at_once=1)
-        assert await LimitStore(store).acquire(permit) is None
-        await LimitStore(store).release(permit, 1.0)
-    assert keyspace.database.memory_bytes < KEY_SHARE * LIMIT
-
-
-async def test_withdrawn_task_stores_no_state(store, keyspace):
-    await LimitStore(store).release(limited("a", 1, key=1), 0.0)
-    assert not keyspace.keys("*")
+async def test_finished_tasks_leave_no_state(store, keyspace):
+    holder = Holder(store)
+    claimed = await holder.claim(entries=[entry(key, key=key) for key in "abc"])
+    await holder.finish(*claimed)
+    kept = {key.removeprefix("fog:limit:") for key in keyspace.keys("*")}
+    assert kept == {"backups", "last:first", "limits", "usage"}
+    assert keyspace.execute("HGET", "fog:limit:usage", "bytes") == b"0"
 
 
 async def test_statuses_of_waiting_tasks_have_a_share(store, keyspace):

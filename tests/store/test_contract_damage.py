@@ -4,10 +4,11 @@ from datetime import UTC, datetime
 
 import pytest
 
+from fogactors.errors import StoreError
 from fogactors.features.actors.store import MAYBE_LOST, ActorStore, Batch, HostStep, TurnReport
-from fogactors.features.limits.store import LimitStore, Permit
 from fogactors.features.steps.store import StepStore
 from fogactors.store.damage import Damage, DamageReport
+from tests.features.limits.holder import Holder, entry
 from tests.store.test_contract import result
 from tests.support.errors import Mentions
 
@@ -127,9 +128,11 @@ async def test_steps_key_of_the_wrong_type_is_set_aside(harness, store):
     assert list(await reports(store)) == ["fog:steps:a"]
 
 
-@pytest.mark.parametrize("key", ["permits:s n ", "state:s n ", "rule:s n", "waiting:s n", "tickets:s n"])
+@pytest.mark.parametrize("key", ["tasks", "bodies", "lists", "ready:work.shop", "claims", "limits", "states", "usage"])
 async def test_limit_key_of_the_wrong_type_is_set_aside(harness, store, key):
     harness.execute("SET", f"fog:limit:{key}", "x")
-    assert await LimitStore(store).acquire(Permit("s n ", "channel", "ticket", "first", 1, 0, 60)) is None
-    assert await LimitStore(store).acquire(Permit("s n ", "channel", "other", "second", 1, 0, 60)) is not None
+    holder = Holder(store)
+    with pytest.raises(StoreError, match="corrupt"):
+        await holder.claim(entries=[entry("a")])
+    assert await holder.claim(entries=[entry("a"), entry("b")]) == ["a"]
     assert list(await reports(store)) == [f"fog:limit:{key}"]

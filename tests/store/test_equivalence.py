@@ -28,7 +28,8 @@ from fogactors.features.actors.store import ActorStore, Batch, HostStep, Replies
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
-from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.store import CLAIMS, DISMISSED, READY, Entry, LimitStore, Release, Request, Rule
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
@@ -131,16 +132,34 @@ shortage = one(None, Shortage(800_000, "task"), Shortage(2_000_000, "result"))
 step = one(*(f"{FLOW}.{number}" for number in (1, 2, 3)))
 start = st.builds(AttemptStart, task, one(0, 1), one(1, 2), one("", "m"), one(0, 1), name)
 lease = st.builds(Lease, one("lease"), name, one(1, 2), seconds)
-permit = st.builds(
-    Permit,
-    one("s t a", "s t b"),
-    one("channel"),
-    one(*"abc"),
-    one(*"xyz"),
-    small,
-    one(0, 0.1, 3),
-    seconds,
-    one(0, 1, 2),
+limit_rule = st.builds(Rule, small, one(0.0, 0.1, 3.0), one(0, 0, 1))
+limit_key = one("s t a", "s t b")
+limited = st.builds(
+    Entry,
+    id=task,
+    name=one("t"),
+    digest=one("d"),
+    key=limit_key,
+    rule=limit_rule,
+    queue=one("q", "r"),
+    level=one(0, 1, 2),
+    expires_s=one(None, 1.0),
+    has_payloads=st.booleans(),
+)
+permit = st.builds("{}\nx.1 0 d {}".format, limit_key, task)
+limit_request = st.builds(
+    Request,
+    service=one("s"),
+    holder=one("x", "y"),
+    number=one(1, 2),
+    received=one(0, 1, 2),
+    lease_s=seconds,
+    releases=st.lists(st.builds(Release, permit, *[st.booleans()] * 4), max_size=2),
+    entries=st.lists(limited, max_size=3),
+    dismissals=st.lists(task, max_size=1),
+    queues=one(["q", "r"], ["r"]),
+    slots=st.fixed_dictionaries({"q": small, "r": small}),
+    due=one([], [CLAIMS, f"{READY}q", f"{READY}r", f"{DISMISSED}q"]),
 )
 heartbeat = st.builds(Heartbeat, node=name, role=one("role"), at=date)
 dead_letter = st.builds(
@@ -364,22 +383,14 @@ FEATURES = [
     [call("statuses.update", st.lists(status, max_size=3), seconds), call("statuses.get", task)],
     [call("statuses.schedule", task, one(AT, AT + timedelta(days=1)), seconds), call("statuses.due", task)],
     [
-        call("limits.acquire", permit),
-        call("limits.renew", permit),
-        call("limits.release", permit, one(0, 0.3, 1e-7)),
-        call("limits.acquire", permit, seconds),
-        call(
-            "limits.renew_tickets",
-            one("s t"),
-            st.dictionaries(permit.map(lambda each: each.entry), seconds, max_size=3),
-        ),
-        call(
-            "limits.announce",
-            one("channel"),
-            name,
-            one(0, 100),
-            st.fixed_dictionaries({"s t": st.tuples(small, one(0, 3))}),
-        ),
+        call("limits.exchange", limit_request, one([b"{}"] * 3)),
+        call("limits.renew", st.lists(permit, max_size=2), seconds),
+        call("limits.pace", limit_key),
+        call("limits.announce", one("s"), name, one(0, 100), st.fixed_dictionaries({"s t": limit_rule}), one(0, 30)),
+        call("limits.review_backups", one("s"), st.tuples(limited), one(["unknown"]), one([b""], [b"{}"])),
+        call("limits.end_sweep", one("s"), seconds, seconds),
+        call("limits.entry", task),
+        call("limits.entries"),
         call("backlogs"),
     ],
     [

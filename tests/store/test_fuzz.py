@@ -23,12 +23,13 @@ from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnRep
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, FlowHead, FlowNode
 from fogactors.features.flows.store import FlowStore
-from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.features.limits.backlogs import limit_backlogs
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.store import Store
 from fogactors.store.budget import Backpressure
 from fogactors.wire.messages import TaskResult
+from tests.features.limits import holder as limits
 from tests.features.schedules.test_store import stored
 from tests.store.test_equivalence import AT, FEATURES, add_features, call, item, name, one, search
 
@@ -136,7 +137,11 @@ async def check_other_work(store: Store) -> None:
     await FlowStore(store).due(10, 1)
     await store.record(result("new.flow.1"))
 
-    assert await LimitStore(store).acquire(Permit("s new ", "channel", "ticket", "holder", 1, 0, 60)) is None
+    holder = limits.Holder(store)
+    with suppress(FogError):  # This request may find the corrupt data, and remove it.
+        await holder.add(limits.entry("new-7"))
+        await holder.claim(0)
+    assert await holder.claim(entries=[limits.entry("new-7")]) == ["new-7"]
     await limit_backlogs(store)
     assert await ScheduleStore(store).swap("s/new", "", stored("s/new", "a", 60))
     assert "s/new" in await ScheduleStore(store).ids("", 100)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from datetime import UTC, datetime
+from secrets import token_hex
 
 import anyio
 import anyio.to_thread
@@ -17,7 +18,8 @@ from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterInde
 from fogactors.features.flows.store import FlowStore
 from fogactors.features.history.index import TaskFilter
 from fogactors.features.history.search import TaskSearch
-from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.store import CHANNEL, LimitStore, Rule
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
@@ -31,6 +33,7 @@ from fogactors.tasks.payloads.references import Reference
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.features.flows import test_store as flows
+from tests.features.limits import holder as limits
 from tests.store.far import client
 from tests.store.heartbeats import write_beat, write_broker_beat
 from tests.store.walled import AclRedis
@@ -43,7 +46,6 @@ LETTER = DeadLetterEntry(id="a", offset=0, reason="failed", first=AT, last=AT)
 FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
 CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
-PERMIT = Permit("k", "fog:limit:shop", "ticket", "holder", 1, 0.0, 1.0)
 NODE = "rabbit@rabbitmq1"
 EVENTS = "fog:cluster:events"
 INCARNATION = incarnation_key(NODE)
@@ -55,7 +57,6 @@ REAPS = LETTERS | {"apply", "sweep", "due_flows"}
 RUNS = ENDS | {
     *("start_attempt", "release_start", "cancelled", "paused", "put_step", "vouch", "withdraw"),
     *("write_status", "read_status"),
-    *("acquire_permit", "renew_permit", "release_permit", "listen_limits", "announce_limits", "renew_tickets"),
 }
 SUBMITS = ENDS | {"cancel", "listen_done", "finished", "read_status", "get", "claim", "claim_event", "confirm"}
 LOOKS = {"holder", "holder_stopping"}
@@ -92,6 +93,9 @@ for operation, roles in {
     "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},
     "free_payloads": ("dlq-reaper", "admin", "redis-admin"),
     "limit_backlogs": (*READERS, "dlq-reaper", "metrics-sink"),
+    "use_fair_queues": (*WORKERS, *READERS),
+    "listen_limits": (*WORKERS, *READERS),
+    "read_limited_task": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway"),
     "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
 }.items():
@@ -101,10 +105,12 @@ for operation, roles in {
 def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
     lease = Lease(CLUSTER_MASTER, NODE, 1, 600)
 
-    async def backlogs() -> None:
-        # A role that cannot count tickets would succeed if no limit had any.
-        await store.transport.command("count", "ZCOUNT", "fog:limit:tickets:a", 0, 1)
-        await limit_backlogs(store)
+    async def use_fair_queues() -> None:
+        holder = limits.Holder(store, token_hex())
+        await holder.announce(Rule(at_once=1))
+        [task_id] = await holder.claim(entries=[limits.entry(holder.name, key=holder.name)])
+        await holder.renew(task_id)
+        await holder.finish(task_id)
 
     async def listen(channel: str) -> None:
         async with store.listen(channel):
@@ -170,13 +176,10 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "listen_done": lambda: listen(done_channel("me-1")),
         "notify_events": lambda: store.notify(EVENTS, "{}"),
         "listen_events": lambda: listen(EVENTS),
-        "acquire_permit": lambda: LimitStore(store).acquire(PERMIT),
-        "renew_permit": lambda: LimitStore(store).renew(PERMIT),
-        "release_permit": lambda: LimitStore(store).release(PERMIT, 0.0),
-        "announce_limits": lambda: LimitStore(store).announce(PERMIT.channel, "owner", 0, {PERMIT.name: (1, 0.0)}),
-        "renew_tickets": lambda: LimitStore(store).renew_tickets(PERMIT.name, {PERMIT.entry: 1.0}),
-        "limit_backlogs": backlogs,
-        "listen_limits": lambda: listen(PERMIT.channel),
+        "use_fair_queues": use_fair_queues,
+        "read_limited_task": lambda: LimitStore(store).entry("me-1"),
+        "limit_backlogs": lambda: limit_backlogs(store),
+        "listen_limits": lambda: listen(CHANNEL + "shop"),
         "put_step": lambda: StepStore(store).put("me-1", "charge", "1", 60),
         "expire_steps": lambda: StepStore(store).expire("parent", 60),
         "vouch": lambda: store.quarantine.vouch("n1", [("work.shop", "t")], 60),

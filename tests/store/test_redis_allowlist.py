@@ -27,6 +27,7 @@ RELEASE = "exists lpop smembers srem unlink"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator site-gateway"
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
+FAIR_QUEUES = "get hdel hget hincrby hkeys hmget hset publish set subscribe unlink zadd zrange zrem zscan zscore"
 SENDERS = "task-submitter operator site-gateway"
 READERS = "task-submitter task-worker operator"
 COUNTERS = "operator dlq-reaper"
@@ -100,11 +101,9 @@ ALLOWED = {
         "dlq-reaper": "hdel smembers subscribe unlink zrange zrank",
     },
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
-    "fog:limit:state:a": {
-        EXECUTORS: "exists hmget hset pexpire publish subscribe unlink "
-        "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore",
-        "operator dlq-reaper": "hmget zcard zcount zrange zrank",
-    },
+    "fog:limit:bodies": {f"{EXECUTORS} operator": FAIR_QUEUES},
+    "fog:limit:tasks": {f"{EXECUTORS} operator": FAIR_QUEUES, SUBMITTERS: "hget", "operator": "hscan"},
+    "fog:limit:states": {f"{EXECUTORS} operator": FAIR_QUEUES, "operator dlq-reaper": "hget hgetall zrange"},
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
     "fog:schedule:wake:a": {
         "task-submitter task-worker operator": "del hget hset publish zadd zrange zrem",
@@ -186,7 +185,7 @@ READ_FOR_PROBLEMS = {
     "fog:budget:buckets": "zadd zrange zrem",
     "fog:budget:probe": "set",
     "fog:history:index:state fog:schedule:state:a/b": "hget",
-    "fog:limit:state:a": "hmget zcard zcount zrange zrank",
+    "fog:limit:states": "hget hgetall zrange",
     "fog:actor:box:a/B/c": "lindex",
     "fog:actor:ready:a/B fog:actor:suspects:a/B fog:actor:outboxes:a/B": "lindex llen",
     "fog:actor:holders:a fog:actor:fence:a fog:actor:problems:a": "hscan",

@@ -411,11 +411,10 @@ async def test_corrupt_flow_fails(suffix):
 
 
 async def test_corrupt_limit_does_not_block_its_tasks():
-    async with shop.testing(skip_delays=False, timings=Timings(limit_poll_s=600)) as fog:
+    async with shop.testing(skip_delays=False, timings=FAST) as fog:
         seen.append("open 1")
         await (await alone.submit(Size(1))).result(10)
-        [key] = fog.store.keys("fog:limit:state:*")
-        fog.store.execute("SET", key, "x")
+        fog.store.execute("SET", "fog:limit:states", "x")
         await (await alone.submit(Size(1))).result(10)
 
 

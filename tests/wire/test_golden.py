@@ -26,6 +26,7 @@ from fogactors.wire.messages import (
     EventMessage,
     Heartbeat,
     Histogram,
+    KeyBacklog,
     LimitBacklog,
     Load,
     NodeMetrics,
@@ -287,6 +288,7 @@ MESSAGES = {
     "error-minimal": ErrorInfo(type="ValueError"),
     "error-full": ErrorInfo(type="ValueError", message="no", traceback="tb"),
     "actor-counts": ActorCounts(stored=4, ready=3, blocked=2, retrying=1, blocked_outboxes=1),
+    "key-backlog": KeyBacklog("user=ann", 3, 1, 0.5),
     "limit-backlog": LimitBacklog(service="shop", task="mail", at_once=2, interval_s=0.5, waiting=3, wait_s=1.5),
     "store-memory": StoreMemory(
         used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, retention_s=31.0, has_backpressure=True
@@ -468,8 +470,10 @@ GOLDEN_JSON = {
     "error-minimal": b'{"type":"ValueError"}',
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
     "actor-counts": b'{"stored":4,"ready":3,"blocked":2,"retrying":1,"blocked_outboxes":1}',
+    "key-backlog": (b'{"key":"user=ann","waiting":3,"running":1,"oldest_s":0.5,"wait_s":null}'),
     "limit-backlog": (
-        b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5}'
+        b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5'
+        b',"oldest_s":null,"keep_latest":null,"replaced":0,"queues":{},"keys":[]}'
     ),
     "store-memory": (
         b'{"used":5,"limit":10,"pressure":0.5,"kinds":{"flows":1},"limits":{"flows":4},'
@@ -689,9 +693,14 @@ GOLDEN_MSGPACK = {
     ),
     "error-minimal": "81a474797065aa56616c75654572726f72",
     "error-full": "83a474797065aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462",
+    "key-backlog": (
+        "85a36b6579a8757365723d616e6ea777616974696e6703a772756e6e696e6701a86f6c646573745f73cb3fe000000000"
+        "0000a6776169745f73c0"
+    ),
     "limit-backlog": (
-        "87a773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
-        "0000000000a777616974696e6703aa69735f7061727469616cc2a6776169745f73cb3ff8000000000000"
+        "8ca773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
+        "0000000000a777616974696e6703aa69735f7061727469616cc2a6776169745f73cb3ff8000000000000a86f6c646573"
+        "745f73c0ab6b6565705f6c6174657374c0a87265706c6163656400a671756575657380a46b65797390"
     ),
     "store-memory": (
         "89a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"

@@ -28,8 +28,9 @@ from fogactors.runtime.config.container import available_cores
 from fogactors.runtime.config.load import env_name
 from fogactors.runtime.config.settings import Settings
 from fogactors.service.service import Service
+from fogactors.tasks.limit import Limit
 from fogactors.tasks.resources import Resource, Use
-from fogactors.tasks.task import Aborted, Limit, TaskOptions
+from fogactors.tasks.task import Aborted, TaskOptions
 from fogactors.tasks.times import SETTLE_MARGIN_S
 
 NEVER: Final = 10**9
@@ -110,7 +111,7 @@ class Worker:
 
         mode = "process" if self.pool_cls == "prefork" else "thread"
         definition = CeleryTask(self, task, mode, TaskOptions(**options), uses)
-        definition.limit = Limit.parse(limits, ())
+        definition.limit = Limit.parse(definition.name, limits, ())
         definition.find_service = lambda: self.service.internals
         return definition
 

@@ -354,9 +354,9 @@ class MemoryBroker:
             for queue in queues:
                 self._pump.wake(queue)
 
-    def idle_s(self, held: int) -> float:
-        """Return how many seconds a test clock may skip, ignoring `held` deliveries that wait for the clock."""
-        return self._idle.idle_s(held)
+    def idle_s(self) -> float:
+        """Return how many seconds a test clock may skip."""
+        return self._idle.idle_s()
 
     def next_change(self) -> anyio.Event:
         """Return an event that is set on the next state change: a publish, settlement, expiry or subscription.

@@ -70,15 +70,10 @@ class IdleSkipper:
             # If the clock was advanced, this event is set when the delayed message is released.
             await change.wait()
 
-    def idle_s(self, held: int = 0) -> float:
-        """Return the time until the next delayed message is due, or infinity if there is none.
-
-        Return 0 if the broker is busy. `held` is the number of unsettled deliveries that are only waiting for the clock
-        to advance, and therefore do not make the broker busy.
-        """
+    def idle_s(self) -> float:
+        """Return the time until the next delayed message is due, which may be infinite, or 0 if the broker is busy."""
         queues = [queue for queue in self._queues.values() if isinstance(queue, MemoryQueue)]
-        unsettled = sum(queue.unsettled for queue in queues)
-        if self._publishing or unsettled > held or any(queue.is_delivering for queue in queues):
+        if self._publishing or any(queue.unsettled or queue.is_delivering for queue in queues):
             return 0.0
         due = [queue.next_expiry for queue in queues if queue.next_expiry is not None]
         return max(0.0, min(due, default=math.inf) - self._timers.clock())

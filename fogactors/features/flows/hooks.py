@@ -141,7 +141,7 @@ class FlowHooks(ExecutorHooks):
                     return Postponed(backoff_for_hops(task.hops))
                 self._readers[held] = partial(self._read_with_retry, flow_id, task.after, item_type)
                 value = b"{}"
-            elif task.parameter in args:  # The step is a replay, or has already waited here for a permit.
+            elif task.parameter in args:  # The step is a replay, or has already waited here for a download.
                 return task
             elif self._store.is_unavailable:
                 raise StoreUnavailable

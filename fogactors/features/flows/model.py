@@ -34,7 +34,8 @@ UNFINISHED_WINDOWS: Final = 3
 """The maximum number of a flow's taken but unfinished steps, as a multiple of the window size for each of its queues.
 
 This limits the steps that accumulate in workers while they wait for other tasks. The first window of each
-task's steps is exempt, so that a branch with many waiting steps does not block the others.
+task's steps is exempt, so that a branch with many waiting steps does not block the others. So are the steps that wait
+in fair queues.
 """
 
 

@@ -69,6 +69,7 @@ A closed flow counts as a result, and can be evicted.
 | `steps`, `gathers` | The highest and the lowest node number in use |
 | `ended`, `unused` | The number of steps that have a result, and of step numbers that were discarded |
 | `bytes` | The size of the flow |
+| `stored` | The number of steps that are in fair queues |
 | `indexed`, `expires` | The size of a failed flow in the eviction index, and its expiry time there |
 | `<gather>:<position>` | The node that filled a slot |
 | `node:<n>`, `task:<n>`, `result:<n>`, `ok:<n>` | A node, its message, its result, and whether it has succeeded |

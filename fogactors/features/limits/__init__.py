@@ -1,5 +1,13 @@
-"""Limits on how tasks run across all workers: concurrency (`at_once`), rate (`rate`) and uniqueness (`unique`).
+"""Limits on how tasks run across all workers: fair queues (`per`, `at_once`, `rate`, `keep_latest`) and `unique`.
 
-`limiter` defines the executor hooks that acquire permits, and `store` defines their store operations. `unique` and
-`unique_store` do the same for unique tasks. The options themselves are parsed in `fogactors.tasks.task`.
+The broker can deliver only the next task of a queue, so it cannot choose among keys. Limited tasks therefore wait in
+the store, in one list per key, as they do in Temporal and Hatchet:
+
+    broker queue --> a worker moves a batch --> one list per key --> workers claim tasks, taking the keys in turn
+                                  |
+                                  +--> a backup queue, in case the store loses its data
+
+`hooks` moves tasks and enforces their permits, `claims` delivers them to the executor, `backups` protects them, and
+`backlogs` reports them. `store` describes the data, and `lua/exchange.lua` makes the decisions. `unique` and
+`unique_store` implement unique tasks. The options themselves are parsed in `fogactors.tasks.limit`.
 """

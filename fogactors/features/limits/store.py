@@ -1,335 +1,384 @@
-"""Concurrency and rate limits for tasks.
+"""The store operations of the fair queues.
 
-Each limited task function has a *rule* (its `at_once` and its rate) and a waiting list. Each of its keys has permits
-(which are leases) and the time of the next allowed start. Rate limiting uses the generic cell rate algorithm (ITU-T
-I.371).
+A *limit* is named `<service> <name>`, after its task or its `SharedLimit`. A *key* is `<limit> <hash>`, where the hash
+is empty without `per`. A key has one list of waiting tasks for each broker queue. A worker *claims* a task from such a
+list, and holds a *permit* for it, which is a lease. If the permit expires, the task returns to its list.
 
-The waiting list holds only *tickets* that identify the waiting tasks. The tasks themselves stay in the broker, so none
-are lost if the store loses its data, and a dropped ticket can only change the order in which tasks start. An entry has
-the form `<hash> <level> <ticket>`, so the entries of one key and priority are adjacent and in submission order. A
-ticket is a lease too: it expires unless a worker renews it or requests a permit with it. This removes the tickets of
-purged messages.
+Each queue has two *schedules*, which are sorted sets that are scored by due time. The first has the keys that may be
+able to start a task. A served key goes to the back, so keys take turns. The second has the tasks that are *dismissed*,
+which means that a worker receives them without a permit, because they have expired, were replaced or need a review.
+Workers sleep until a schedule is due, so waiting is free. Rates use the generic cell rate algorithm (ITU-T I.371).
 
-**Memory.** All limits share `TICKET_SHARE` of the memory for their tickets, and `KEY_SHARE` for the state of their
-`per` keys. A limit may grow only while it is smaller than the unused part of the share, so it cannot starve the others.
-A task without a stored ticket still runs, but it can be overtaken. The state of a key is needed until the key's next
-start time. After that, it may be evicted for a new key. If no state can be evicted, the new key's task must wait.
-
-A limit's `<name>` is `<service> <task>`. A `<key>` is `<name> <hash>`, where the hash is empty without `per`.
+**Memory.** All limits share `SHARE` of the memory. A key or a limit may grow only while it is small compared to the
+unused part of that share, so it cannot starve the others. Its other tasks overflow to the broker's delay queues.
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:limit:rule:<name>` | hash | `at_once`, `interval`, `changed`, `partial_until`; `owner`, `since`, `until` |
-| `fog:limit:waiting:<name>` | sorted set | The entries that have not been skipped, all with a score of 0 |
-| `fog:limit:tickets:<name>` | sorted set | All entries, including skipped ones, scored by expiry time |
-| `fog:limit:names` | sorted set | The limits that have had waiting tasks recently, scored by expiry time |
-| `fog:limit:keys:<name>` | sorted set | The hashes of the `per` keys, scored by the end of the need for their state |
-| `fog:limit:keyed` | sorted set | The limits that have `per` keys, scored by their highest such score |
-| `fog:limit:permits:<key>` | sorted set | Permit holders, scored by expiry time |
-| `fog:limit:state:<key>` | hash | The fields described below |
-
-`next_start` is the earliest start time that the rate limit allows, and `interval` is the interval that it was computed
-with. `moved` is the last time that a permit was acquired, or that a permit became free while all permits were in use.
-`hurry_until` is the end of the current `HURRY_S` period. `skipped<level>` counts the consecutive starts that passed
-over a priority. `run_s` and `lag_s` are described in `PermitWait`. Times are in seconds.
+| `fog:limit:tasks`, `fog:limit:bodies` | hash | The `Entry` and the message of each unfinished task, by task ID |
+| `fog:limit:lists` | sorted set | `<key>\\n<queue>\\n<level><position> <task ID>` for each waiting task |
+| `fog:limit:ready:<queue>`, `fog:limit:dismissed:<queue>` | sorted set | The schedules of a queue |
+| `fog:limit:claims` | sorted set | The permits, scored by expiry time |
+| `fog:limit:last:<holder>` | string | The permits in the last reply to a worker, in case that reply was lost |
+| `fog:limit:limits`, `fog:limit:states` | hash | The `LimitState` of each limit, and the `KeyState` of each key |
+| `fog:limit:owners` | hash | The worker whose rule is in effect, by limit |
+| `fog:limit:sizes` | sorted set | The keys that have waiting tasks, largest first |
+| `fog:limit:idle` | sorted set | The keys whose state only enforces a rate, scored by the time of the next start |
+| `fog:limit:usage` | hash | The estimated `bytes` of all limits |
+| `fog:limit:backups`, `fog:limit:sweeps` | sorted set, hash | See `fogactors.features.limits.backups` |
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from itertools import chain
-from typing import Any, Final
+import math
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Annotated, Final, Literal
 
-from msgspec import Struct, convert
+from msgspec import Meta, Struct, json, structs
 
-from fogactors.store import Store
+from fogactors.errors import WireError
 from fogactors.store.client import FeatureStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import transient
-from fogactors.wire.access import EXECUTORS, RedisGrants
-from fogactors.wire.messages import PRIORITIES, LimitBacklog
+from fogactors.util.entropy import random_hex
+from fogactors.wire.access import EXECUTORS, SUBMITTERS, RedisGrants
+from fogactors.wire.calls import BAD_VALUE
 
-FRONT: Final = 1000
-"""The number of tasks at the front of a key's waiting list that may wait in executors instead of a delay queue."""
-MIN_RECHECK_S: Final = 16.0
-MAX_RECHECK_S: Final = 1024.0
-RECHECK_PER_S: Final = 16.0
-"""The divisor that converts a task's position to its maximum delay in seconds, within the range above.
-
-A task cannot be recalled from a delay queue, so it must return early in case the limit is raised or the tasks ahead are
-cancelled. Because the delay grows with the position, the cost of these returns is logarithmic in the backlog.
-"""
-RENEW_WITHIN_S: Final = 30.0
-"""The time to live of a rule or a ticket, in seconds. A delayed task's ticket is extended by its delay."""
-PRUNE: Final = 500
-"""The maximum number of dead tickets that one request removes, so that no request blocks the store for long."""
-SAMPLES: Final = 32
-"""The maximum number of keys per limit that are examined to estimate the time to clear a backlog."""
-TICKET_SHARE: Final = 0.15
-TICKET_BYTES: Final = 500
-"""The approximate memory that one ticket needs."""
-KEY_SHARE: Final = 0.2
-STATE_BYTES: Final = 600
-EMBEDDED_STATE_BYTES: Final = 2100
-"""The approximate memory for the state of one key. The embedded store has no compact encoding for small hashes."""
-SKIP_AFTER_S: Final = 2.0
-"""How long a free permit is reserved for the first task in the waiting list, in seconds.
-
-The reservation is long enough for the task to be requeued and delivered again.
-"""
-SKIP_NEXT_S: Final = 0.2
-HURRY_S: Final = 15.0
-"""The duration of the period of shorter permit reservations after a waiting task misses its turn, in seconds.
-
-During this period, a free permit is reserved for `SKIP_NEXT_S` instead of `SKIP_AFTER_S`. This prevents a series of
-stale tickets from stalling the waiting list.
-"""
-STAGGER_S: Final = 0.1
-"""The scale factor, in seconds, used to stagger the retries of waiting tasks.
-
-It is multiplied by the logarithm of a ticket's position in the waiting list and added to the retry delay. As a result,
-earlier tickets are served first.
-"""
+BATCH: Final = 200
+"""The maximum number of tasks or keys per request, so that no request blocks the store for long."""
+EXTRA_KEYS: Final = 50
+"""The number of keys that a request examines in addition to one per slot, because some may have no free permit."""
+SAMPLED_KEYS: Final = 100
+"""The number of keys that are examined for a report. The largest keys are chosen."""
+SHARE: Final = 0.35
+TASK_BYTES: Final = 1100
+KEY_BYTES: Final = 800
+"""The approximate memory for a task, excluding its message, and for the state of a key."""
+MAX_OVERFLOW_DELAY_S: Final = 256.0
+"""The maximum time that a task spends in a delay queue before it tries to enter its list again, in seconds."""
+RESERVED_S: Final = 2.0
+"""How long a key's last free permit is reserved for its next task if another queue's worker asks first, in seconds."""
+TOGETHER_S: Final = 1.0
+"""The longest pause between tasks that count as entering a list together, in seconds."""
 CATCH_UP_S: Final = 0.25
 """How late a rate-limited task may start without delaying the next task, in seconds.
 
 Without this tolerance, latency would push the actual rate below the configured rate.
 """
-KEEP_S: Final = 120.0
-"""How long the store keeps the keys of an unused limit, in seconds.
-
-The limit's lease duration and its interval between starts are added to this time.
-"""
-LAG_S: Final = 0.05
-"""The maximum value of a single sample in the moving average `PermitWait.lag_s`, in seconds.
-
-Longer samples are capped at this value, because they are caused by a missing task rather than by latency.
-"""
 SMOOTHING: Final = 0.1
-"""The weight of the latest sample in a moving average."""
+"""The weight of the latest run in the moving average of a limit's run time."""
+MIN_SWEEP_S: Final = 30.0
+MAX_SWEEP_S: Final = 600.0
+"""The range of the interval between sweeps of the backups, in seconds. It is long while few tasks finish."""
+SWEEP_TIMEOUT_S: Final = 60.0
+"""The time in seconds after which another worker repeats a sweep that has not finished."""
 
-
-class Permit(Struct, frozen=True):
-    """A requested or granted permit to run one task under a concurrency or rate limit.
-
-    Attributes:
-        key: The name of the limit, a space and the hash of the `per` value. It must not contain line breaks.
-        channel: The notification channel. When a waiting task should retry, `<key>\\n<level> <ticket>` is published on
-            it. When the rule changes, the limit's name is published.
-        ticket: The task's identity in the waiting list, in the form `<time> <generation>:<task ID>`. Tickets with the
-            same level are served in lexicographic order.
-        holder: An identifier for the delivery.
-        at_once: The number of permits. If 0, concurrency is unlimited and no permits are stored.
-        interval_s: The minimum time between starts. If 0, the rate is unlimited.
-        lease_s: How long a permit lasts without being renewed.
-        level: The index of the task's priority in `PRIORITIES`.
-
-    If a worker has announced a rule for the limit, that rule takes precedence over `at_once` and `interval_s`.
-    """
-
-    key: str
-    channel: str
-    ticket: str
-    holder: str
-    at_once: int
-    interval_s: float
-    lease_s: float
-    level: int = PRIORITIES.index("normal")
-
-    @property
-    def name(self) -> str:
-        """The name of the limit, which all of its keys share."""
-        return self.key.rpartition(" ")[0]
-
-    @property
-    def entry(self) -> str:
-        """The task's entry in the waiting list."""
-        return f"{self.key.rpartition(' ')[2]} {self.level} {self.ticket}"
-
-
-class PermitWait(Struct, frozen=True, array_like=True):
-    """The reply to a permit request when the task must wait. Times are in seconds.
-
-    Attributes:
-        position: The number of waiting tasks that are expected to start first.
-        retry_after_s: The time after which the task should retry, even if it has not been notified.
-        rate_s: The time until the rate limit allows the next start.
-        run_s: The average run time, or 0 if no run has finished yet.
-        lag_s: The average time that a free permit stays unused before the next task acquires it.
-        stalled_s: The time since a permit was last acquired or became free.
-        at_once: The number of permits that is in effect.
-        interval_s: The time between starts that is in effect.
-        recheck_s: The longest time that the task may spend in a delay queue.
-        total: The number of tasks that were waiting for the limit before this request, across all keys.
-    """
-
-    position: int
-    retry_after_s: float
-    rate_s: float
-    run_s: float
-    lag_s: float
-    stalled_s: float
-    at_once: int
-    interval_s: float
-    recheck_s: float
-    total: int
-
-
-STATE: Final = "fog:limit:state:"
-_PERMITS: Final = "fog:limit:permits:"
-# After a restart, workers announce their rules again, and waiting tasks repeat their requests.
-RULE: Final = transient("fog:limit:rule:")
-WAITING: Final = transient("fog:limit:waiting:")
-TICKETS: Final = transient("fog:limit:tickets:")
-NAMES: Final = transient("fog:limit:names")
-KEY_INDEX: Final = "fog:limit:keys:"
-KEYED: Final = "fog:limit:keyed"
-
+TASKS: Final = "fog:limit:tasks"
+BODIES: Final = "fog:limit:bodies"
+LISTS: Final = "fog:limit:lists"
+READY: Final = "fog:limit:ready:"
+DISMISSED: Final = "fog:limit:dismissed:"
+CLAIMS: Final = "fog:limit:claims"
+LIMITS: Final = "fog:limit:limits"
+KEY_STATES: Final = "fog:limit:states"
+SIZES: Final = "fog:limit:sizes"
+IDLE: Final = "fog:limit:idle"
+USAGE: Final = "fog:limit:usage"
+BACKUPS: Final = "fog:limit:backups"
+LAST_CLAIMS: Final = transient("fog:limit:last:")
+OWNERS: Final = transient("fog:limit:owners")
+SWEEPS: Final = transient("fog:limit:sweeps")
+CHANNEL: Final = "fog:limit:due:"
 
 LIMIT_GRANTS: Final[RedisGrants] = {
-    EXECUTORS: (
-        "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
-        "~fog:limit:* +hset +pexpire +unlink +zadd +zrem +zremrangebyrank +zremrangebyscore",
+    (*EXECUTORS, "operator"): (
+        "~fog:limit:* +get +hget +hkeys +hmget +zrange +zscan +zscore",
+        "~fog:limit:* +hdel +hincrby +hset +set +unlink +zadd +zrem",
         "&fog:limit:* +publish +subscribe",
     ),
-    ("dlq-reaper", "metrics-sink", "operator"): ("~fog:limit:* +hmget +zcard +zcount +zrange +zrank",),
+    EXECUTORS: ("~fog:limit:statuses +pexpire +zcard +zremrangebyscore",),
+    SUBMITTERS: (f"~{TASKS} +hget",),
+    ("operator",): (f"~{TASKS} +hscan",),
+    ("dlq-reaper", "metrics-sink", "operator"): (f"~{LIMITS} ~{KEY_STATES} ~{SIZES} ~{LISTS} +hget +hgetall +zrange",),
 }
 
-ACQUIRE: Final = LuaScript("limits/acquire")
+_EXCHANGE: Final = LuaScript("limits/exchange")
 _RENEW: Final = LuaScript("limits/renew")
-_RELEASE: Final = LuaScript("limits/release")
-_RENEW_TICKETS: Final = LuaScript("limits/renew_tickets")
+_PACE: Final = LuaScript("limits/pace")
 _ANNOUNCE: Final = LuaScript("limits/announce")
-_BACKLOGS: Final = LuaScript("limits/backlogs")
+_REVIEW_BACKUPS: Final = LuaScript("limits/review_backups")
+_END_SWEEP: Final = LuaScript("limits/end_sweep")
+_SCAN: Final = LuaScript("limits/scan")
+
+Position = Annotated[int, Meta(gt=0, lt=2**53)]
+Finding = Literal["finished", "unfinished", "restored", "lost"]
+"""The state of a task in a backup. A task stays `lost` if it cannot be restored yet."""
 
 
-class LimitChanged(Struct, frozen=True):
-    """The notification that a permit may be free.
+class Rule(Struct, frozen=True):
+    """The `at_once`, the seconds between starts and the `keep_latest` of a limit. A value of 0 means no limit."""
+
+    at_once: int = 0
+    interval: float = 0.0
+    keep_latest: int = 0
+
+
+class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A task in a fair queue, without its message.
 
     Attributes:
-        subject: The name of a limit whose rule has changed, or the key of a permit.
-        turn: The priority level and the ticket of the task that is next in line for that key, if any.
+        digest: A hash of the message, which distinguishes it from other attempts and copies of the task.
+        per: The task's `per` option, from which its key was computed.
+        label: The value of that argument, for reports. It is stored with the key.
+        rule: The rule to apply if no worker has announced one. It is stored with the limit.
+        level: The index of the task's priority.
+        priority: The message's numeric priority, if it has one.
+        due: The time at which the task was submitted or its delay elapsed, in microseconds.
+        position: The order of the task in its list, as such a time. By default, the store assigns it.
+        expires_s: The seconds until the task's deadline, as of when it was added.
+        review_s: The interval at which a worker must check the waiting task, if any.
+        has_payloads: Whether the task must download payloads between its claim and its start.
+        failures: The number of times that the task's permit has expired, or that its attempt has crashed.
     """
 
-    subject: str
-    turn: tuple[int, str] | None = None
+    id: str
+    name: str
+    attempt: int = 1
+    digest: Annotated[str, Meta(pattern=r"\A\w+\Z")]
+    key: Annotated[str, Meta(pattern=r"\A\S* \S+ \w*\Z")]
+    per: str = ""
+    label: str = ""
+    rule: Rule | None = None
+    queue: str
+    level: Annotated[int, Meta(ge=0, le=9)]
+    priority: int | None = None
+    content_type: str = "application/json"
+    due: Position | None = None
+    position: Position | None = None
+    expires_s: float | None = None
+    review_s: float | None = None
+    has_payloads: bool = False
+    is_redelivered: bool = False
+    is_replaced: bool = False
+    failures: int = 0
+
+    @property
+    def service(self) -> str:
+        return self.key.partition(" ")[0]
+
+
+class Release(Struct, frozen=True, omit_defaults=True):
+    """A report about a claim. Unless its task `is_finished`, the task returns to its list when the permit is released.
+
+    Attributes:
+        has_failed: Whether the claim counts as a failed delivery.
+        is_kept: Whether the permit is still needed, because a thread of the task is still running.
+    """
+
+    permit: str
+    is_finished: bool = False
+    has_started: bool = False
+    has_failed: bool = False
+    is_kept: bool = False
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """A worker's request to release permits, add tasks and claim tasks, in that order. It is safe to repeat.
+
+    Attributes:
+        holder: A unique ID for the worker.
+        number: The number of the request, which increases with each request.
+        received: The number of the last request whose reply the worker has received.
+        dismissals: The IDs of the tasks to claim without a permit, if they are waiting in one of the `queues`.
+        queues: The queues that the worker serves, in order of priority.
+        slots: The maximum number of tasks to claim from each of those queues.
+        due: The schedules that may be due, and `CLAIMS` if a permit may have expired.
+    """
+
+    service: str
+    holder: str
+    number: int
+    received: int
+    lease_s: float
+    releases: Sequence[Release] = ()
+    entries: Sequence[Entry] = ()
+    dismissals: Sequence[str] = ()
+    queues: Sequence[str] = ()
+    slots: Mapping[str, int] = {}
+    due: Sequence[str] = ()
+
+
+class Grant(Struct, frozen=True):
+    """A claimed task.
+
+    Attributes:
+        is_exclusive: Whether the task has an `at_once` limit, so that it must stop if its permit is lost.
+        is_unowned: Whether no running worker had announced the task's limit, which was therefore not applied.
+    """
+
+    permit: str
+    entry: Entry
+    body: bytes
+    is_exclusive: bool
+    is_unowned: bool
+
+    @property
+    def is_dismissed(self) -> bool:
+        """Whether the task may only be settled, and must not run."""
+        return self.permit.startswith("\n")
+
+
+class Reply(Struct, frozen=True):
+    """The reply to a `Request`.
+
+    Attributes:
+        positions: The position of each entry, or 0 if it was not added.
+        backup_id: The ID to use for the backup of the added entries.
+        waits_s: The seconds until a schedule is due, or infinity if it is empty. Only some schedules are included.
+    """
+
+    positions: list[int]
+    backup_id: str
+    grants: list[Grant]
+    waits_s: dict[str, float]
+
+
+class Overview(Struct, frozen=True):
+    """The state of a service's fair queues.
+
+    Attributes:
+        has_tasks: Whether any task may be waiting or running.
+        has_more: Whether the announcement must be repeated, because its maintenance is incomplete.
+        must_sweep: Whether this worker has been chosen to sweep the backups.
+        queues: The queues that have waiting tasks.
+    """
+
+    has_tasks: bool
+    has_more: bool
+    must_sweep: bool
+    queues: list[str]
+
+
+class ScheduleDue(Struct, frozen=True):
+    """The notification that a schedule is due in `wait_s` seconds. Without a schedule, a rule has lost its owner."""
+
+    schedule: str = ""
+    wait_s: float = 0.0
+
+
+def position_at(time: datetime) -> int:
+    """Return the position in a list that corresponds to a time, which may be implausible."""
+    return min(max(1, int(time.timestamp() * 1e6)), 2**53 - 1)
+
+
+def _decode_entry(text: bytes) -> Entry:
+    try:
+        return json.decode(text, type=Entry)
+    except BAD_VALUE as error:
+        raise WireError(f"a task in {TASKS} is corrupt: {error}") from error
 
 
 class LimitStore(FeatureStore):
-    """The rules, permits and waiting lists of all limits.
+    """The fair queues of all services.
 
-    In the embedded store, renewals and releases do not wait for the journal, so running tasks keep their permits while
-    the disk is full.
+    In the embedded store, renewals do not wait for the journal, so running tasks keep their permits while the disk is
+    full.
     """
 
-    async def acquire(self, permit: Permit, deadline_s: float = 0.0) -> PermitWait | None:
-        """Acquire a permit and return `None`, or add the ticket to the waiting list and return a `PermitWait`.
-
-        Only the ticket whose turn it is can acquire a permit. If that ticket leaves a free permit unused for
-        `SKIP_AFTER_S` seconds, a later ticket acquires the permit. The skipped tickets are removed from the list until
-        their tasks retry. Repeating a successful call does not acquire a second permit. If `at_once` is 0, the repeated
-        call waits for the next allowed start. This can lower the actual rate, but the limit is never exceeded.
-
-        If `deadline_s` is not 0, the ticket expires after at most that many seconds.
-        """
-        # A rate limit with an interval under 1 s does not need to survive a restart.
-        durable = permit.at_once > 0 or permit.interval_s >= 1
-        reply = await self._run("acquire a permit", ACQUIRE, permit, deadline=deadline_s, durable=durable)
-        if reply is None:
-            return None
-        return convert([float(field) for field in reply], PermitWait, strict=False)
-
-    async def renew(self, permit: Permit) -> bool:
-        """Extend a permit, and return whether it is still held. An expired permit is reacquired if the limit allows."""
-        is_held = await self._run("renew a permit", _RENEW, permit, durable=False)
-        return bool(is_held)
-
-    async def release(self, permit: Permit, run_s: float) -> None:
-        """Release a permit, or remove its ticket from the waiting list. This method is idempotent.
-
-        `run_s` is the task's run time in seconds, or 0 if the task did not run.
-        """
-        await self._run("release a permit", _RELEASE, permit, ran=run_s, durable=False)
-
-    async def renew_tickets(self, name: str, ttls_s: Mapping[str, float]) -> set[str]:
-        """Set the time to live of some of a limit's tickets, and return skipped tickets to the waiting list.
-
-        `ttls_s` is keyed by `Permit.entry`. Returns the entries that the store does not have.
-        """
-        missing = await _RENEW_TICKETS.run(
-            self.transport, "renew waiting tasks", limit_name=name, entries=ttls_s, ttls=ttls_s.values(), durable=False
+    async def exchange(self, request: Request, bodies: Sequence[bytes] = ()) -> Reply:
+        """Carry out a request. `bodies` has the message of each of its entries."""
+        positions, backup_id, claims, waits = await _EXCHANGE.run(
+            self.transport, "exchange limited tasks", request=request, bodies=bodies
         )
-        return {entry.decode() for entry in missing}
+        grants = [
+            Grant(permit.decode(errors="replace"), _decode_entry(entry), body, bool(at_once), bool(is_unowned))
+            for permit, entry, body, at_once, is_unowned in claims
+        ]
+        waits_s = {name.decode(): float(wait or math.inf) for name, wait in waits}
+        return Reply(positions, backup_id.decode(), grants, waits_s)
+
+    async def renew(self, permits: Sequence[str], lease_s: float) -> set[str]:
+        """Extend the leases of permits, and return those that are lost."""
+        lost = await _RENEW.run(self.transport, "renew permits", lease_s=lease_s, permits=permits, durable=False)
+        return {permit.decode() for permit in lost}
+
+    async def pace(self, key: str) -> float:
+        """Record the start of a task that has payloads and return 0, or return the seconds until it may start."""
+        return float(await _PACE.run(self.transport, "start a rate-limited task", key=key))
 
     async def announce(
         self,
-        channel: str,
+        service: str,
         owner: str,
         uptime_s: float,
-        rules: Mapping[str, tuple[int, float]],
-        ttl_s: float = RENEW_WITHIN_S,
-    ) -> bool:
+        rules: Mapping[str, Rule | None],
+        ttl_s: float,
+        changed_at: float = 0.0,
+    ) -> Overview:
         """Apply a worker's rules to all workers for `ttl_s` seconds, unless a newer worker has announced its own.
 
         The worker that started last has the most recently deployed code, after a rollback as well as after a deploy.
 
         Args:
-            channel: The channel on which to publish the name of each limit that changes.
+            service: The worker's service.
             owner: A unique ID for the worker.
             uptime_s: The time since the worker started.
-            rules: The `at_once` and the interval for each limit name. Both are 0 for a task without a limit, which
-                releases the tasks that still wait for an earlier limit.
-            ttl_s: How long the rules apply. A value of 0 retracts them.
-
-        Returns:
-            Whether any of the tasks has a limit or a backlog. If not, there is nothing to renew.
+            rules: The rule of each limit, by name. `None` releases the tasks that still wait for an earlier limit.
+            ttl_s: How long the rules take precedence. With 0, the other workers apply theirs immediately.
+            changed_at: The Unix time of the last event that requires a sweep, such as a data loss.
         """
-        count = await _ANNOUNCE.run(
+        fields = {
+            name: structs.asdict(rule or Rule()) | {"is_limited": rule is not None} for name, rule in rules.items()
+        }
+        has_tasks, has_more, must_sweep, queues = await _ANNOUNCE.run(
             self.transport,
             "announce the limits",
-            channel=channel,
+            service=service,
             owner=owner,
-            uptime=uptime_s,
-            ttl=ttl_s,
-            rules=chain.from_iterable((name, *rule) for name, rule in rules.items()),
+            uptime_s=uptime_s,
+            ttl_s=ttl_s,
+            changed_at=changed_at,
+            rules=fields,
             durable=False,
         )
-        return bool(count)
+        return Overview(bool(has_tasks), bool(has_more), bool(must_sweep), [queue.decode() for queue in queues])
 
-    async def _run(self, operation: str, script: LuaScript, permit: Permit, **arguments: Any) -> Any:
-        return await script.run(
+    async def review_backups(
+        self, service: str, entries: Sequence[Entry], backup_ids: Sequence[str], bodies: Sequence[bytes]
+    ) -> tuple[str, list[Finding]]:
+        """Return the ID for a new backup, and the state of each entry. Restore the lost entries that have a body."""
+        backup_id, findings = await _REVIEW_BACKUPS.run(
             self.transport,
-            operation,
-            state=STATE + permit.key,
-            permits=_PERMITS + permit.key,
-            name=permit.name,
-            key=permit.key,
-            entry=permit.entry,
-            channel=permit.channel,
-            holder=permit.holder,
-            at_once=permit.at_once,
-            interval=permit.interval_s,
-            lease=permit.lease_s,
-            **arguments,
+            "review the backups of limited tasks",
+            service=service,
+            suffix=random_hex(8),
+            entries=entries,
+            backup_ids=backup_ids,
+            bodies=bodies,
         )
+        return backup_id.decode(), [finding.decode() for finding in findings]
 
+    async def end_sweep(self, service: str, age_s: float, interval_s: float) -> None:
+        """Forget the backups that are older than `age_s` seconds, and sweep again within `interval_s` seconds."""
+        operation = "finish a sweep of the backups"
+        while await _END_SWEEP.run(
+            self.transport, operation, service=service, age_s=age_s, interval_s=interval_s, durable=False
+        ):
+            pass
 
-async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
-    """Return the backlog of each limit that has waiting tasks, sorted by service and task."""
-    rows = await _BACKLOGS.run(store.transport, "read the backlogs of limits", durable=False)
-    backlogs: list[LimitBacklog] = []
-    for name, waiting, is_partial, at_once, interval_s, estimate in sorted(rows):
-        wait_s = float(estimate)
-        service, _, task = name.decode(errors="replace").rpartition(" ")
-        backlogs.append(
-            LimitBacklog(
-                service=service,
-                task=task,
-                at_once=at_once or None,
-                interval_s=float(interval_s) or None,
-                waiting=waiting,
-                is_partial=bool(is_partial),
-                wait_s=wait_s if wait_s >= 0 else None,
-            )
-        )
-    return tuple(backlogs)
+    async def entry(self, task_id: str) -> Entry | None:
+        """Return the entry of an unfinished task, or `None` if it is not in a fair queue."""
+        text = await self.transport.command("read a limited task", "HGET", TASKS, task_id, durable=False)
+        return None if text is None else _decode_entry(text)
+
+    async def entries(self) -> AsyncIterator[Entry]:
+        """Yield the entries of all unfinished tasks, possibly more than once. Corrupt entries are skipped."""
+        cursor = 0
+        while True:
+            cursor, page = await _SCAN.run(self.transport, "list the limited tasks", cursor=cursor, durable=False)
+            for text in page[1::2]:
+                with suppress(WireError):
+                    yield _decode_entry(text)
+            if not int(cursor):
+                return

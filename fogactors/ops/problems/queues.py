@@ -67,7 +67,7 @@ def check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
         if not _lacks_eligible_worker(queue, snapshot):
             by_command.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
     for command, queues in by_command.items():
-        waiting = sum(queue.ready for queue in queues)
+        waiting = sum(queue.queued for queue in queues)
         yield Problem(
             "no_worker",
             f"{', '.join(queue.name for queue in queues)}: {count_of(waiting, 'message')} {is_or_are(waiting)} queued "
@@ -84,7 +84,7 @@ def check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _unserved_queues(snapshot):
         placed = placement_of(queue.name, snapshot.tiers)
         if placed and _lacks_eligible_worker(queue, snapshot):
-            waiting[placed] += queue.ready
+            waiting[placed] += queue.queued
 
     # An enrolled site that has stopped, or has never connected, can be detected only from its queue.
     names = [queue.name for queue in _all_queues(snapshot)]
@@ -145,10 +145,10 @@ def check_task_sizes(snapshot: SystemStatus) -> Iterator[Problem]:
 
 def check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _application_queues(snapshot):
-        if queue.is_paused and queue.ready:
+        if queue.is_paused and queue.queued:
             yield Problem(
                 "queue_paused",
-                f"{queue.name} is paused with {count_of(queue.ready, 'task')} queued",
+                f"{queue.name} is paused with {count_of(queue.queued, 'task')} queued",
                 "These tasks will not start until the queue is resumed.",
                 f"fogactors resume --queue {shlex.quote(queue.name)}",
             )

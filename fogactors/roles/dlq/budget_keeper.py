@@ -10,12 +10,13 @@ from itertools import islice
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
 from fogactors.features.actors.inspection import ActorInspection
-from fogactors.features.client import read_backlogs
+from fogactors.features.limits.backlogs import limit_backlogs
 from fogactors.roles.base import RoleContext
 from fogactors.store.idempotency import SHARDS
 from fogactors.store.nodes import MAX_LOST
@@ -112,8 +113,9 @@ class BudgetKeeper(Actor[None]):
                 await self._budget.trim()
                 usage = await self._budget.usage()
                 self._report(usage)
-                backlogs = await read_backlogs(self._store)
-                self.ctx.emit(LimitsMeasured(backlogs))
+                backlogs = await limit_backlogs(self._store)
+                # The values of keys are arguments, which do not belong in metrics or logs.
+                self.ctx.emit(LimitsMeasured(tuple(replace(backlog, keys=()) for backlog in backlogs)))
                 await self._check_nodes()
                 types, _ = await ActorInspection(self._store).summary()
                 self.ctx.emit(ActorsMeasured(dict(islice(types.items(), MAX_ACTOR_TYPES))))

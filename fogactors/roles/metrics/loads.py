@@ -17,7 +17,7 @@ from fogactors.wire.messages import Load
 LOAD_S: Final = 0.5
 """The timeout in seconds for an executor's reply."""
 _RESOURCES: Final = ("cpu", "memory_mb", "cpu_used", "memory_used_mb")
-_COUNTS: Final = ("running", "waiting", "limited", "unrecorded")
+_COUNTS: Final = ("running", "waiting", "unrecorded")
 
 
 async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load]:

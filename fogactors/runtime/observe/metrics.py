@@ -198,11 +198,14 @@ def _limits(backlogs: tuple[LimitBacklog, ...]) -> Iterator[Metric]:
     wait = GaugeMetricFamily(
         "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=TASK
     )
+    replaced = CounterMetricFamily("fogactors_limit_replaced_tasks", "Tasks that keep_latest replaced", labels=TASK)
     for backlog in backlogs:
+        if backlog.keep_latest:
+            replaced.add_metric((backlog.service, backlog.task), backlog.replaced)
         waiting.add_metric((backlog.service, backlog.task), backlog.waiting)
         if backlog.wait_s is not None:
             wait.add_metric((backlog.service, backlog.task), backlog.wait_s)
-    yield from (waiting, wait)
+    yield from (waiting, wait, replaced)
 
 
 def _store_memory(memory: StoreMemory) -> Iterator[Metric]:

@@ -12,6 +12,7 @@ from fogactors.errors import (
     TaskCancelled,
     TaskExpired,
     TaskFailed,
+    TaskReplaced,
     TaskResultError,
     WireError,
     WorkerLost,
@@ -173,7 +174,7 @@ class Handle(str, Generic[R]):
                 traceback of the original exception.
             WorkerLost: The task failed permanently because its worker crashed too many times.
             TaskExpired: The task's deadline passed before it started.
-            TaskCancelled: The task was cancelled.
+            TaskCancelled: The task was cancelled. The error is a `TaskReplaced` if `keep_latest` replaced the task.
             PayloadLost: A large value or a file in the result is missing or corrupt.
             StoreError: A large value or a file cannot be downloaded. Call this method again to resume the download.
             WireError: The value does not match the expected type.
@@ -316,6 +317,8 @@ def _value(result: TaskResult) -> Raw:
             raise WorkerLost(f"{task} failed permanently: {text}")
         case "expired":
             raise TaskExpired(f"{task} expired: {text}")
+        case "cancelled" if result.code == "replaced":
+            raise TaskReplaced(f"{task} was replaced by a newer task (keep_latest)")
         case "cancelled":
             raise TaskCancelled(f"{task} was cancelled")
         case "failed":

@@ -78,7 +78,7 @@ class TaskStatus:
         task_id: The ID of the task.
         state: `scheduled`, `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`,
             `cancelled`, `expired` or `worker_lost`. `scheduled` means that the task was submitted with a delay that
-            has not elapsed. `waiting` means that a worker has received the task but has not started it.
+            has not elapsed. `waiting` means that the task is in a worker or a fair queue, and has not started.
             The final state `result_expired` means that the task has finished, and that neither its result nor a
             readable record in the history remains.
         name: The name of the task, or an empty string if it is not known.
@@ -86,7 +86,7 @@ class TaskStatus:
         attempts: The number of attempts so far.
         since: When the task entered this state, in UTC, or `None` if that is not known.
         progress: The most recent progress that the task reported, from 0 to 1, or `None`.
-        note: The description that the task reported with its progress.
+        note: The description that the task reported with its progress, or the reason why it is waiting or cancelled.
         error: The type and message of the exception with which the task failed, or an empty string.
         due: When a `scheduled` task may start, in UTC. It is `None` in other states.
     """
@@ -270,13 +270,13 @@ class Tracker:
         # If the task was replayed after its result was recorded, it may be queued or running.
         if record is not None and await _latest_generation(self._hooks, task_id) <= record.generation:
             return _finished(task_id, record)
+        body = await self._store.statuses.get(task_id)
+        if body is not None:
+            return _unfinished(task_id, decode(body, HeldTaskStatus))
         for hooks in self._hooks:
             status = await hooks.status(task_id)
             if status is not None:
                 return status
-        body = await self._store.statuses.get(task_id)
-        if body is not None:
-            return _unfinished(task_id, decode(body, HeldTaskStatus))
         if record is not None:
             return None
         if await self.has_expired(task_id):
@@ -411,6 +411,7 @@ def _finished(task_id: str, record: TaskResult) -> TaskStatus:
         worker=record.worker,
         attempts=record.attempts,
         since=record.finished,
+        note=(record.note or "") if record.state == "cancelled" else "",
         error=_summary(record.error),
     )
 

@@ -30,6 +30,7 @@ from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
     FailedPermanently,
+    Moved,
     Outcome,
     Recycled,
     Returned,
@@ -206,7 +207,6 @@ class TierExecutor(Actor[Any]):
         now = self._now()
         for held in tuple(self._state.tasks):
             self._review(held, now)
-        self._state.regroup_limited(now)
 
         for hooks in self._parts.hooks:
             hooks.tick()
@@ -253,7 +253,7 @@ class TierExecutor(Actor[Any]):
 
     # -- the path of a task: admit, prepare, run (see `runner.py`), settle and forget
 
-    def _admit(self, subscription: QueueConsumer[HeldTask], delivery: Delivery) -> None:
+    def _admit(self, subscription: QueueConsumer[HeldTask], delivery: Delivery, outcome: Outcome | None) -> None:
         now = self._now()
         held = self._parts.admission.read(subscription, delivery, now)
         if isinstance(held, Rejection):
@@ -262,6 +262,8 @@ class TierExecutor(Actor[Any]):
                 self._jobs.start(self._reject(held))
             return
 
+        if outcome is not None:
+            held.outcome = outcome
         if delivery.redelivered:
             self._on_redelivered(held)
         if self._parts.cancellations.should_stop(held.task):
@@ -299,10 +301,7 @@ class TierExecutor(Actor[Any]):
         self._state.prepared(held, verdict, self._now())
         self._stepper.schedule()
 
-        if held.stage == "limited":
-            for hooks in held.hooks:
-                hooks.wait(held)
-        elif held.stage == "isolated":
+        if held.stage == "isolated":
             self.ctx.emit(TaskIsolated(**self._event_fields(held), crashes=possible_crashes(held)))
             self._flush_crashes()
 
@@ -327,7 +326,9 @@ class TierExecutor(Actor[Any]):
 
     async def _settle(self, held: HeldTask) -> None:
         outcome = cast("Outcome", held.outcome)
-        if held.started is not None:
+        if isinstance(outcome, Moved):
+            outcome = await self._move(held)
+        elif held.started is not None:
             await self._crashes.recount(held)
         is_recorded = await self._parts.settler.settle(held, outcome)
         for hooks in held.hooks:
@@ -335,6 +336,12 @@ class TierExecutor(Actor[Any]):
         self._parts.loss.touch()
         self._state.settled(held, self._now(), is_recorded=is_recorded)
         self._stepper.schedule()
+
+    async def _move(self, held: HeldTask) -> Outcome:
+        try:
+            return await self._parts.preparer.move(held)
+        except Exception as error:  # A bug in fogactors must fail only this task.
+            return FailedPermanently("failed", error_info(error))
 
     def _forget(self, held: HeldTask) -> None:
         if held.subscription.is_lost:

@@ -16,7 +16,7 @@ from fogactors.tasks.events import TaskRejected
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, is_always_registered
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
-from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
+from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Moved, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
@@ -118,11 +118,14 @@ class Admission:
         amount = self._amount(task, definition, subscription.source.tier)
         if _has_custom_size(task, definition) and not self._capacity.size.fits(amount):
             outcome = TooLarge(f"the task needs {amount}, but this worker has only {self._capacity.size}")
-        if task.not_before is not None or task.wait_s:
+        is_stored = subscription.source.is_stored
+        if (task.not_before is not None or task.wait_s) and not is_stored:  # A task is moved only once it is due.
             outcome = self._check_start_time(task, delivery) or outcome
 
         task_hooks = [hooks for hooks in self._hooks if hooks.applies_to(task, definition)]
         needs_hooks = any(hooks.prepares for hooks in task_hooks)
+        if needs_hooks and outcome is None and not is_stored and any(hooks.moves for hooks in task_hooks):
+            outcome = Moved()
         return HeldTask(
             key=(task.id, task.generation, task.attempt, task.submission or task.not_before),
             subscription=subscription,

@@ -11,7 +11,7 @@ import anyio
 from anyio.abc import TaskGroup
 from msgspec import Struct
 
-from fogactors.bus.base import Bus, Delivery
+from fogactors.bus.base import Bus
 from fogactors.core import ActorSystem
 from fogactors.errors import ChildCrashed, StartFailed
 from fogactors.store import Store
@@ -28,7 +28,7 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.holds import ResultHolds
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.inspection import Inspector
-from fogactors.tasks.executor.intake import Intake
+from fogactors.tasks.executor.intake import Attach, Consume, Deliver, Intake, StoredSource
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import Outcome
 from fogactors.tasks.executor.pauses import Pauses
@@ -37,7 +37,7 @@ from fogactors.tasks.executor.preparation import Preparer
 from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.runner import Runner
 from fogactors.tasks.executor.settle import Settler
-from fogactors.tasks.executor.sources import QueueConsumer, Source
+from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.executor.state import STARTED, WorkerState
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.executor.store import GuardedStore
@@ -90,7 +90,7 @@ class ExecutorCallbacks(Struct, frozen=True, kw_only=True):
     changed: Callable[[], None]
     wake: Callable[[HeldTask], None]
     stop: Callable[[HeldTask, Outcome], None]
-    delivered: Callable[[QueueConsumer[HeldTask], Delivery], None]
+    delivered: Deliver
     stalled: Callable[[Source[HeldTask]], None]
     cancellations_changed: Callable[[], None]
 
@@ -108,7 +108,7 @@ class Components:
         self.placements = Placements(setup.bus, setup.store, config, setup.tiers, routes, self._add_sources)
         self.cancellations = Cancellations(setup.bus, setup.store, config, callbacks.cancellations_changed)
         state = WorkerState[HeldTask](setup.budget, self.placements.tier_sources(), callbacks.changed, config.lookahead)
-        context = _create_context(setup, system.events.emit, jobs, callbacks, self.cancellations)
+        context = _create_context(setup, system.events.emit, jobs, callbacks, self.cancellations, self._attach)
         self.state = state
         self.context = context
         self.hooks = [hook_class(context) for hook_class in setup.hooks]
@@ -207,6 +207,9 @@ class Components:
         self.pauses.apply_to_queues()
         self.context.changed()
 
+    def _attach(self, queue: str, consume: Consume) -> StoredSource | None:
+        return self.intake.attach(queue, consume)
+
     def _long_running(self) -> list[TaskMessage]:
         since = self._clock() - self.context.config.timings.executor_tick_s
         return [held.task for held in self.state.tasks if held.stage in STARTED and held.since <= since]
@@ -218,6 +221,7 @@ def _create_context(
     jobs: Jobs,
     callbacks: ExecutorCallbacks,
     cancellations: Cancellations,
+    attach: Attach,
 ) -> ExecutorContext:
     config = setup.config
     store = setup.store
@@ -240,6 +244,7 @@ def _create_context(
         is_cancelled=cancellations.has_id,
         wake=callbacks.wake,
         stop=callbacks.stop,
+        attach=attach,
     )
 
 

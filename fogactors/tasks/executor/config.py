@@ -11,9 +11,9 @@ from msgspec import Struct, field
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.store import RESULT_TTL_S
 from fogactors.tasks.capacity import Capacity
+from fogactors.tasks.limit import LEASE_S
 from fogactors.tasks.payloads.config import PayloadConfig
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, STEP_TTL_S, TIME_LIMIT_S, UNKNOWN_FOR_S
 from fogactors.util.clock import utc_now
@@ -53,7 +53,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     After this time, the task is dead-lettered.
     """
     limit_lease_s: float = LEASE_S
-    """The time until a permit for an `at_once` limit expires unless it is renewed, in seconds."""
+    """The time until the permit of a limited task expires unless it is renewed, in seconds."""
     step_ttl_s: float = STEP_TTL_S
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536

@@ -18,6 +18,7 @@ from fogactors.wire.messages import TaskMessage
 if TYPE_CHECKING:
     from fogactors.tasks.executor.crashes import CrashCounter
     from fogactors.tasks.executor.held import HeldTask
+    from fogactors.tasks.executor.intake import Attach
     from fogactors.tasks.executor.jobs import Jobs
     from fogactors.tasks.executor.state import Verdict
     from fogactors.tasks.executor.store import GuardedStore
@@ -34,8 +35,9 @@ class ExecutorContext(Struct, frozen=True, kw_only=True):
         emit: Receives log events.
         changed: Schedules the next step of the state machine, after an event has been reported to it.
         is_cancelled: Returns whether the task or flow with a given ID is known to be cancelled.
-        wake: Prepares a task again after `acquire` has made it wait for a permit or a download.
+        wake: Prepares a task again after `acquire` has made it wait.
         stop: Stops a task, and settles it with the given outcome.
+        attach: Adds a stored source for a queue. See `Intake.attach`.
     """
 
     config: ExecutorConfig
@@ -53,6 +55,7 @@ class ExecutorContext(Struct, frozen=True, kw_only=True):
     is_cancelled: Callable[[str], bool]
     wake: Callable[[HeldTask], None]
     stop: Callable[[HeldTask, Outcome], None]
+    attach: Attach
 
 
 class ExecutorHooks:
@@ -70,8 +73,8 @@ class ExecutorHooks:
 
     The batch runs the task's `follow_ups` instead.
     """
-    postpones: ClassVar[bool] = False
-    """If true, `acquire` may postpone a task repeatedly, so the check for an existing result follows `acquire`."""
+    moves: ClassVar[bool] = False
+    """If true, a task from the broker does not run. Instead, `acquire` moves it to a stored source."""
 
     def __init__(self, executor: ExecutorContext) -> None:
         self._executor = executor
@@ -87,9 +90,6 @@ class ExecutorHooks:
 
     async def acquire(self, held: HeldTask) -> Verdict | Outcome | None:
         """Acquire anything that the task needs in order to run, after its deadline is checked."""
-
-    def wait(self, held: HeldTask) -> None:
-        """Arrange to wake a task that has started waiting for a permit."""
 
     async def start(self, held: HeldTask) -> Outcome | None:
         """Make any change that must happen only once the task has passed all other checks."""

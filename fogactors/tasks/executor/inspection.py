@@ -24,7 +24,6 @@ from fogactors.tasks.requests import Activity, HeldTaskStatus
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.messages import AttemptCount, Count, Load, Number, Priority, Seconds, Text
 
-_LIMITED: Final = "waiting for a limit permit"
 MAX_REPORTED_RUNNING: Final = 100
 """The maximum number of running tasks to list in an `Inspection`."""
 MAX_CANCELLED: Final = 1_000
@@ -78,7 +77,6 @@ class Inspector:
             running=sum(_is_running(held) for held in self._all_tasks()),
             waiting=sum(held.stage in WAITING or held.stage == "preparing" for held in state.tasks),
             unrecorded=self._store.unrecorded,
-            limited=sum(held.stage == "limited" for held in state.tasks),
             unknown=self._passed_on.unknown_names(self._clock()),
             stuck=dict(Counter(held.task.name for held in state.stuck)),
             quarantined=tuple(source.queue for source in state.sources if source.is_quarantined),
@@ -155,8 +153,6 @@ class Inspector:
                 continue
             if previous is not None and held.stage == "suspended" and not review_suspended:
                 running.setdefault(task_id, previous)
-            elif previous is not None and held.stage == "limited" and previous.note == _LIMITED:
-                waiting[task_id] = previous  # A backlog can wait for hours, during which its statuses do not change.
             elif _is_running(held):
                 running.setdefault(task_id, self._status(held))
             elif not held.outcome:
@@ -176,11 +172,7 @@ class Inspector:
     def _status(self, held: HeldTask) -> HeldTaskStatus:
         if held.received is None:
             held.received = self._config.now() - timedelta(seconds=self._clock() - held.since)
-        if held.stage == "limited":
-            progress = None
-            note = _LIMITED
-        else:
-            progress, note = progress_of(held.task.id)
+        progress, note = progress_of(held.task.id)
         state = "running" if _is_running(held) else "waiting"
         return HeldTaskStatus(
             state=state,

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 import anyio
 
-from fogactors.bus.base import Consumer, Delivery
+from fogactors.bus.base import Consumer, Delivery, DeliveryHandler
 from fogactors.errors import BusError, QueueMissing
 from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.events import QueueUnavailable
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
+from fogactors.tasks.executor.outcomes import Outcome
 from fogactors.tasks.executor.sources import (
     CloseChannel,
     ConsumerInstruction,
@@ -32,6 +34,26 @@ PREFERRED_PRIORITY: Final = 10
 The broker delivers the queue's tasks to other workers only when all consumers with this priority are full.
 """
 
+Deliver = Callable[[QueueConsumer[HeldTask], Delivery, Outcome | None], None]
+"""A function that passes a delivery to the executor. If it is given an outcome, the task is settled without running."""
+Consume = Callable[[DeliveryHandler, int], Awaitable[Consumer]]
+"""A function that starts a consumer of a stored source, given a handler and a prefetch."""
+
+
+class StoredSource(NamedTuple):
+    """A stored source, as seen by the feature that supplies its tasks.
+
+    Attributes:
+        level: The index of the queue's priority, where 0 is the highest.
+        dismiss: Settles a task without running it. This needs neither a consumer nor capacity.
+    """
+
+    level: int
+    dismiss: Callable[[Delivery, Outcome], None]
+
+
+Attach = Callable[[str, Consume], StoredSource | None]
+
 
 class Intake:
     """The consumers of one executor.
@@ -48,7 +70,7 @@ class Intake:
         executor: ExecutorContext,
         state: WorkerState[HeldTask],
         topology: Topology | None,
-        deliver: Callable[[QueueConsumer[HeldTask], Delivery], None],
+        deliver: Deliver,
     ) -> None:
         self._bus = executor.bus
         self._state = state
@@ -57,6 +79,7 @@ class Intake:
         self._changed = executor.changed
         self._emit = executor.emit
         self._consumers: dict[QueueConsumer[HeldTask], Consumer] = {}
+        self._stored: dict[Source[HeldTask], Consume] = {}
         self._declaring = anyio.Lock()
         self._declarations: dict[Source[HeldTask], Declaration] = {}
         self._declared: set[Declaration] = set()
@@ -67,6 +90,25 @@ class Intake:
     def declare_for(self, sources: list[Source[HeldTask]], topology: Topology) -> None:
         """Register a topology to be declared before these queues are consumed and whenever one of them is missing."""
         self._declarations |= dict.fromkeys(sources, Declaration(self._bus, topology, self._reporter))
+
+    def attach(self, queue: str, consume: Consume) -> StoredSource | None:
+        """Add a stored source for a queue. Return `None` if the executor does not serve that queue."""
+        original = next((source for source in self._state.sources if source.queue == queue), None)
+        if original is None:
+            return None
+        source = Source[HeldTask](
+            queue,
+            original.tier,
+            original.priority,
+            original.need,
+            precedence=original.precedence,
+            is_stored=True,
+            is_paused=original.is_paused,
+        )
+        self._stored[source] = consume
+        self._state.sources.append(source)
+        self._changed()
+        return StoredSource(source.level, partial(self._deliver, QueueConsumer(source, prefetch=0, is_active=False)))
 
     async def keep_declared(self) -> None:
         """Restore deleted delay queues and bindings, until cancelled."""
@@ -104,13 +146,16 @@ class Intake:
     async def _subscribe(self, subscription: QueueConsumer[HeldTask]) -> None:
         def on_delivery(delivery: Delivery) -> None:
             if not subscription.is_closed:
-                self._deliver(subscription, delivery)
+                self._deliver(subscription, delivery, None)
 
         def on_lost(_: str) -> None:
             self._state.subscription_lost(subscription, loop_time())
             self._changed()
 
         source = subscription.source
+        if source.is_stored:
+            self._consumers[subscription] = await self._stored[source](on_delivery, subscription.prefetch)
+            return
         await self._declare(source)
         priority = PREFERRED_PRIORITY if source.is_preferred else 0
         self._consumers[subscription] = await self._bus.consume(

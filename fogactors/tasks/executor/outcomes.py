@@ -43,10 +43,12 @@ class Cancelled(Struct, frozen=True):
     """The task was cancelled. `with_flow` is true if the task is a step of a flow that was cancelled as a whole.
 
     `may_resume` is true if the task is a step of a flow that has failed, and will run if the flow is resumed.
+    `is_replaced` is true if the task's `keep_latest` option discarded it in favor of a newer task.
     """
 
     with_flow: bool = False
     may_resume: bool = False
+    is_replaced: bool = False
 
 
 class Duplicate(Struct, frozen=True):
@@ -88,6 +90,10 @@ class Postponed(Struct, frozen=True):
     delay_s: float
 
 
+class Moved(Struct, frozen=True):
+    """The task must wait for its turn in the store. Moving it there needs no capacity, and can have another outcome."""
+
+
 class Early(Struct, frozen=True):
     """The task was delivered `rest_s` seconds before its start time."""
 
@@ -114,7 +120,7 @@ class Recycled(Struct, frozen=True):
 
 
 AttemptOutcome = Succeeded | RetryLater | FailedPermanently | Cancelled | Crashed | NotRun | Mismatch
-Outcome = AttemptOutcome | Duplicate | Recorded | Returned | Postponed | Early | TooLarge | Recycled
+Outcome = AttemptOutcome | Duplicate | Recorded | Returned | Postponed | Moved | Early | TooLarge | Recycled
 
 CONCLUSIVE: Final = (Succeeded, RetryLater, FailedPermanently, Cancelled, Recorded)
 """The outcomes that conclude an attempt. After any other outcome, the same attempt still has to run."""

@@ -158,9 +158,10 @@ class SchedulingPolicy:
                 source.passed += 1
         self._skipped = skipped
 
-    def rank(self, source: Source[Any]) -> tuple[int, int, int, float]:
-        """Return the key that sorts queues in the order in which they are considered."""
-        return -_overdue(self._skipped[source.level]), source.level, -_overdue(source.skipped), -source.precedence
+    def rank(self, source: Source[Any]) -> tuple[int, int, int, float, int]:
+        """Return the key that sorts queues in the order in which they are considered. Equal queues take turns."""
+        overdue = _overdue(self._skipped[source.level])
+        return -overdue, source.level, -_overdue(source.skipped), -source.precedence, -source.skipped
 
 
 def _blockers(source: Source[T], too_large: list[Source[T]]) -> list[Source[T]]:

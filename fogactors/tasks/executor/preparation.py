@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from datetime import datetime
 
 from fogactors.errors import WorkerLost
@@ -16,7 +18,8 @@ from fogactors.tasks.executor.crashes import (
     possible_crashes,
 )
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.outcomes import Duplicate, FailedPermanently, NotRun, Outcome
+from fogactors.tasks.executor.hooks import ExecutorHooks
+from fogactors.tasks.executor.outcomes import Duplicate, FailedPermanently, NotRun, Outcome, Returned
 from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.wire.calls import error_info
@@ -29,6 +32,7 @@ class Preparer:
         self._now = config.now
         self._store = store
         self._crashes = crashes
+        self._last_move: asyncio.Event | None = None
 
     async def prepare(self, held: HeldTask) -> Verdict | Outcome:
         """Return what should happen to a task next, or its outcome if it must not run."""
@@ -42,39 +46,38 @@ class Preparer:
         return await self._prepare_in_steps(held)
 
     async def _prepare_in_steps(self, held: HeldTask) -> Verdict | Outcome:
-        # A task that a feature keeps postponing is checked for a result only once it could start.
-        postpones = any(hooks.postpones for hooks in held.hooks)
-        may_be_postponed_copy = postpones and held.task.may_be_duplicate and not held.delivery.redelivered
-        if not may_be_postponed_copy:
-            outcome = await self._earlier_outcome(held)
-            if outcome is not None:
-                return outcome
-
-        if verdict := await self._acquire(held):
+        if verdict := await self._check(held) or await _acquire(held, held.hooks):
             return verdict
-
-        if postpones:
-            outcome = await self._earlier_outcome(held)
-            if outcome is not None:
-                return outcome
-
         if not _needs_lookup(held):
             return await self._start(held)
         if outcome := await self._register(held):
             return outcome
         return await self._start_or_isolate(held)
 
-    async def _acquire(self, held: HeldTask) -> Verdict | Outcome | None:
-        """Let the features complete a task and acquire what it needs. Return `None` if the task may proceed."""
+    async def move(self, held: HeldTask) -> Outcome:
+        """Let a feature move a task to the store. Return `Moved`, or the task's outcome if it must not wait there."""
+        previous = self._last_move
+        is_checked = asyncio.Event()
+        self._last_move = is_checked
+        try:
+            outcome = await self._check(held)
+            if previous is not None:  # Keep the order of delivery, even if some checks take longer than others.
+                await previous.wait()
+        finally:
+            is_checked.set()
+        verdict = outcome or await _acquire(held, [hooks for hooks in held.hooks if hooks.moves])
+        if verdict is None or isinstance(verdict, str):
+            return Returned()
+        return verdict
+
+    async def _check(self, held: HeldTask) -> Outcome | None:
+        """Let the features complete a task. Return its outcome if it has finished, has expired or must not run."""
+        if outcome := await self._earlier_outcome(held):
+            return outcome
         for hooks in held.hooks:
             if outcome := await hooks.prepare(held):
                 return outcome
-        if outcome := await check_deadline(self._now(), self._store, self._crashes, held):
-            return outcome
-        for hooks in held.hooks:
-            if verdict := await hooks.acquire(held):
-                return verdict
-        return None
+        return await check_deadline(self._now(), self._store, self._crashes, held)
 
     async def _start_or_isolate(self, held: HeldTask) -> Verdict | Outcome:
         if is_suspect(held):
@@ -109,6 +112,14 @@ class Preparer:
         if not await self._crashes.register(held):
             return Duplicate()
         return _check_crashes(held)
+
+
+async def _acquire(held: HeldTask, providers: Sequence[ExecutorHooks]) -> Verdict | Outcome | None:
+    """Let features acquire what a task needs. Return `None` if the task may proceed."""
+    for hooks in providers:
+        if verdict := await hooks.acquire(held):
+            return verdict
+    return None
 
 
 def _check_crashes(held: HeldTask) -> Outcome | None:

@@ -139,9 +139,10 @@ class Quarantine:
         with anyio.move_on_after(self._timeout_s()), suppress(BusError):
             # The broker's count includes cancelled consumers that still have unsettled tasks, and consumers that start
             # during the request.
-            own = set(source.subscriptions)
+            consumed = next(each for each in self._state.sources if each.queue == source.queue and not each.is_stored)
+            own = set(consumed.subscriptions)
             queue = await self._bus.inspect(source.queue)
-            has_others = queue.consumers > len(own.union(source.subscriptions))
+            has_others = queue.consumers > len(own.union(consumed.subscriptions))
         record.review(vouched, has_other_consumers=has_others)
         self._apply(source)
 

@@ -10,7 +10,7 @@ then run twice, but it is never lost, and only one result is recorded.
 | `FailedPermanently` | Publish to `dlx`, store the result, publish it to the feed, acknowledge |
 | `Crashed` | Requeue, leaving the attempt registered so that it counts as a crash |
 | `Returned` | Requeue without counting a delivery; before RabbitMQ 4.3, publish a copy and acknowledge |
-| `Duplicate`, `Recorded` | Acknowledge |
+| `Duplicate`, `Moved`, `Recorded` | Acknowledge |
 | Any other | Publish a copy, acknowledge |
 
 A feature may store a delayed task itself instead of using a delay queue (see `ExecutorHooks.defer`).
@@ -50,6 +50,7 @@ from fogactors.tasks.executor.outcomes import (
     Early,
     FailedPermanently,
     Mismatch,
+    Moved,
     NotRun,
     Outcome,
     Postponed,
@@ -103,7 +104,12 @@ class Settler:
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
         """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
         outcome = without_rerun(held, outcome)
-        is_settled = await self._persist(held.delivery, partial(self._settle, held, outcome))
+        step = partial(self._settle, held, outcome)
+        is_settled = await self._persist(held.delivery, step)
+        # A stored task is not redelivered after a lost connection. The executor's drain timeout bounds this wait.
+        while not is_settled and held.subscription.source.is_stored and not self._bus.is_open:
+            await self._bus.wait_open()
+            is_settled = await self._persist(held.delivery, step)
         if not is_settled:
             await self._requeue_as_crash(held)  # A task that can never be settled must not run forever.
         return is_settled
@@ -199,7 +205,7 @@ class Settler:
                 await self._cancel(held, outcome)
             case Duplicate():
                 self._emit(DuplicateResult(**self._event_fields(held)))
-            case Recorded():
+            case Recorded() | Moved():
                 pass
             case Crashed(error):
                 await self._settle_crash(held, error)
@@ -231,6 +237,9 @@ class Settler:
         elif outcome.may_resume:
             result.code = "flow_failed"
             result.note = "its flow had failed"
+        elif outcome.is_replaced:
+            result.code = "replaced"
+            result.note = "it was replaced by a newer task (keep_latest)"
 
         is_duplicate = await self._write(result) == "duplicate"
         if is_duplicate and await self._store.earlier_outcome(held.task) != Cancelled():
@@ -312,7 +321,7 @@ class Settler:
 
     async def _return(self, held: HeldTask, reason: str) -> None:
         self._crashes.release(held)
-        if self._bus.version >= UNCOUNTED_REQUEUE:
+        if self._bus.version >= UNCOUNTED_REQUEUE or held.subscription.source.is_stored:
             await held.delivery.release()
         elif not held.subscription.is_closed:
             await self._requeue_copy(held, 0)

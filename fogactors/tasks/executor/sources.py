@@ -10,6 +10,9 @@ worker. The executor therefore tracks each queue's *credit*, the number of addit
   consumer with just enough prefetch for the free capacity, and briefly keeps that capacity for the delivery.
 
 With a single busy queue, each acknowledgment restores one credit, so none of this costs any extra broker traffic.
+
+A feature may move some of a queue's tasks to the store, and deliver them later (see `fogactors.features.limits`). Such
+tasks arrive through a second, *stored* source for the same queue, which the executor treats like any other source.
 """
 
 from __future__ import annotations
@@ -111,6 +114,8 @@ class Source(Generic[T]):
         need: The CPU and memory that the next task is presumed to need, based on the most recent task.
         precedence: Among queues of the same priority, those with a higher value are served first.
         is_preferred: Whether the broker should prefer this worker to workers that are less suited to the queue.
+        is_stored: Whether the tasks come from the store instead of the broker.
+        account: The name under which the source's share of the worker's time is recorded.
         level: The index of `priority`, where 0 is the highest priority.
         least: The smallest CPU and memory requirements seen so far.
         waiting: The delivered tasks that are waiting for capacity, in order.
@@ -124,10 +129,11 @@ class Source(Generic[T]):
         refusal: The reason why the executor accepts no tasks from the queue, or `None` if it accepts them.
         must_subscribe: Whether to subscribe even if the worker is full, as it must after a reconnect.
         is_returning: Whether the waiting tasks will be returned as soon as the consumers are cancelled.
+        is_moving: Whether the last task was moved to a stored source, so the next one may need no capacity either.
         expected_until: The time until which a delivery is expected to arrive.
         returned_at: When tasks were last returned, which proves that the queue was not empty.
         started_at: When a task from this queue last started.
-        ran_at: When the function of such a task was last called. A task that must wait for a permit does not count.
+        ran_at: When the function of such a task was last called.
         waited_at: When the queue last had more tasks than could start.
         held_cpu, held_mb: The capacity that the queue's tasks have reserved. Updating an `Amount` would be slower.
         starts: The number of tasks started since `rate` was last updated.
@@ -147,6 +153,8 @@ class Source(Generic[T]):
     need: Amount
     precedence: float = 0.0
     is_preferred: bool = True
+    is_stored: bool = False
+    account: str = field(init=False)
     level: int = field(init=False)
     least: Amount = field(init=False)
     waiting: deque[T] = field(default_factory=lambda: deque[T]())
@@ -160,6 +168,7 @@ class Source(Generic[T]):
     refusal: str | None = None
     must_subscribe: bool = True
     is_returning: bool = False
+    is_moving: bool = False
     expected_until: float = -math.inf
     returned_at: float = -math.inf
     started_at: float = -math.inf
@@ -178,6 +187,7 @@ class Source(Generic[T]):
     retry_at: float = -math.inf
 
     def __post_init__(self) -> None:
+        self.account = f"{self.queue} (stored)" if self.is_stored else self.queue
         self.level = PRIORITIES.index(self.priority)
         self.least = self.need
 
@@ -206,7 +216,8 @@ class Source(Generic[T]):
         has_capacity = self.held_cpu + self.held_mb > ROUNDING_ERROR
         if not (is_waiting or is_served or has_capacity):
             return None
-        return QueueUsage(self.queue, self.level, Amount(self.held_cpu, self.held_mb), self.need, is_waiting, is_served)
+        held = Amount(self.held_cpu, self.held_mb)
+        return QueueUsage(self.account, self.level, held, self.need, is_waiting, is_served)
 
     # -- consumers
 

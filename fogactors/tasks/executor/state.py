@@ -11,7 +11,6 @@ broker redelivers the task to this worker, the new delivery joins the attempt.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Any, Final, Generic, Literal, Self, TypeVar
 
@@ -21,6 +20,7 @@ from fogactors.tasks.capacity import Budget, Want
 from fogactors.tasks.executor.outcomes import (
     CONCLUSIVE,
     Cancelled,
+    Moved,
     NotRun,
     Outcome,
     Postponed,
@@ -44,7 +44,6 @@ Stage = Literal[
     "queued",
     "preparing",
     "downloading",
-    "limited",
     "isolated",
     "running",
     "suspended",
@@ -57,9 +56,8 @@ Stage = Literal[
 
 * `received`: The task has just been delivered.
 * `queued`: The task is waiting for capacity.
-* `preparing`: The executor is reading a flow step's input, acquiring a permit or checking for earlier runs.
+* `preparing`: The executor is reading a flow step's input, or checking for earlier runs.
 * `downloading`: The task is waiting for its payloads.
-* `limited`: The task is waiting for a permit.
 * `isolated`: The task is suspected of crashing workers, and is waiting until it can run alone.
 * `running`: The task's function is running.
 * `suspended`: The function is waiting for another task or for the store.
@@ -82,7 +80,6 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
     "preparing": {
         "start": "running",
         "download": "downloading",
-        "await permit": "limited",
         "isolate": "isolated",
         "finish": "settling",
         "abandon": "done",
@@ -90,7 +87,6 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
         "lose delivery": "preparing",
     },
     "downloading": {"wake": "queued", **_WAITING},
-    "limited": {"wake": "queued", **_WAITING},
     "isolated": {"prepare": "preparing", **_WAITING},
     "running": {"suspend": "suspended", **_started("running")},
     "suspended": {"resume": "resuming", **_started("suspended")},
@@ -101,7 +97,7 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
 }
 """The transition table. `TRANSITIONS[stage][trigger]` is the next stage. Any other transition is a bug."""
 
-WAITING: Final = ("queued", "downloading", "limited", "isolated")
+WAITING: Final = ("queued", "downloading", "isolated")
 STARTED: Final = ("running", "suspended", "resuming")
 
 HOLD_S: Final = 0.02
@@ -143,8 +139,6 @@ This exceeds the time that the broker needs to detect a dead connection and to r
 """
 DUPLICATE_DELAY_S: Final = 4.0
 """The delay for a duplicate of a task that is already running, in seconds."""
-MAX_IDLE_CHANNELS: Final = 100
-"""The number of cancelled consumers whose channels may stay open for tasks that are waiting for a permit."""
 GROWTH_DIVISOR: Final = 16
 """The ratio of a queue's unfinished tasks to the minimum prefetch of its next consumer."""
 
@@ -213,7 +207,7 @@ Action = Literal["prepare", "run", "interrupt", "resume", "detach", "rejoin", "s
 
 Instruction = tuple[Action, T] | ConsumerInstruction[T]
 
-Verdict = Literal["start", "download", "await permit", "isolate"]
+Verdict = Literal["start", "download", "isolate"]
 """The result of preparing a task that has no outcome yet."""
 
 
@@ -300,7 +294,7 @@ class WorkerState(Generic[T]):
         self.is_connected = True
         self._connected_at = now
         for source in self.sources:
-            source.must_subscribe = True
+            source.must_subscribe = not source.active
             source.retry_at = -math.inf
             source.failures = 0
 
@@ -308,6 +302,8 @@ class WorkerState(Generic[T]):
         """Record that the broker connection and all of its deliveries have been lost."""
         self.is_connected = False
         for source in self.sources:
+            if source.is_stored:
+                continue
             for subscription in tuple(source.subscriptions):
                 self.subscription_lost(subscription, now)
 
@@ -397,6 +393,9 @@ class WorkerState(Generic[T]):
             task.outcome = Postponed(DUPLICATE_DELAY_S)
 
         self.tasks[task] = None
+        source.is_moving = isinstance(task.outcome, Moved) and not source.is_stored
+        if source.is_moving:
+            source.starts += 1  # The prefetch also limits how fast tasks are moved.
         if task.outcome is not None:
             self._settle(task, "stop", task.outcome, now)
         else:
@@ -422,42 +421,27 @@ class WorkerState(Generic[T]):
             self._set_aside(task, verdict)
 
     def _set_aside(self, task: T, verdict: Verdict) -> None:
-        """Release the capacity of a prepared task that must wait for a download, a permit or its isolation."""
+        """Release the capacity of a prepared task that must wait for a download or for its isolation."""
         self._release(task)
         self._move(task, verdict)
-        if verdict == "download":
-            self._downloading[task] = None
-            task.subscription.source.starts -= 1  # The task starts again later, and must be counted only once.
         if verdict == "isolate":
             self.suspect = task
             self.block(ISOLATING)
         else:
+            self._downloading[task] = None
+            task.subscription.source.starts -= 1  # The task starts again later, and must be counted only once.
             self._end_isolation(task)
 
     def wake(self, task: T, now: float) -> None:
-        """Let a `downloading` or `limited` task be prepared again, ahead of the other tasks from its queue."""
-        if task.stage not in ("downloading", "limited"):
+        """Let a `downloading` task be prepared again, ahead of the other tasks from its queue."""
+        if task.stage != "downloading":
             return
-        task.queued_at = now
-        if task.stage == "downloading":
-            # Another worker would have to repeat the download, so the task may wait here as long as the download took.
-            task.queued_at += now - task.dequeued_at + MAX_HOLD_S
-            self._downloading.pop(task, None)
+        # Another worker would have to repeat the download, so the task may wait here as long as the download took.
+        download_s = now - task.dequeued_at
+        task.queued_at = now + download_s + MAX_HOLD_S
+        self._downloading.pop(task, None)
         self._move(task, "wake")
         task.subscription.source.waiting.appendleft(task)
-
-    def regroup_limited(self, now: float) -> None:
-        """Requeue the `limited` tasks that keep too many channels open, so that they are redelivered together.
-
-        A busy worker replaces its consumers often. Without this, each waiting task could keep its own channel open.
-        """
-        by_channel: defaultdict[QueueConsumer[T], list[T]] = defaultdict(list)
-        for task in self.tasks:
-            if task.stage == "limited" and task.subscription.is_cancelled:
-                by_channel[task.subscription].append(task)
-        for tasks in sorted(by_channel.values(), key=len, reverse=True)[MAX_IDLE_CHANNELS:]:
-            for task in tasks:
-                self._settle(task, "stop", Returned(""), now)
 
     def suspend(self, task: T) -> None:
         """Release the capacity of a running task that is waiting for something else."""
@@ -594,7 +578,7 @@ class WorkerState(Generic[T]):
             can_subscribe = source.can_subscribe(now)
             if source.must_subscribe and can_subscribe:
                 detached = sum(task.subscription.source is source for task in self.tasks)
-                prefetch = max(self._slots_for(source) + (self._fixed_lookahead or 0), detached)
+                prefetch = max(self._slots_for(source) + self._extra_tasks(source), detached)
                 self._instructions.append(source.subscribe(prefetch, now))
             elif now < source.retry_at:
                 self._wake_by(source.retry_at)
@@ -704,6 +688,12 @@ class WorkerState(Generic[T]):
         """Return how many of a queue's tasks can run at once. A task that exceeds this process's share can borrow."""
         return max(1, self.budget.size.count(source.need))
 
+    def _extra_tasks(self, source: Source[T]) -> int:
+        """Return how many of a queue's tasks may wait in this worker indefinitely."""
+        if source.is_stored:
+            return 0
+        return self._fixed_lookahead or 0
+
     def _without_unreachable(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
         """Filter out queues whose next task must wait for a stuck thread or process, so that they block no others."""
         usable = self.budget.usable
@@ -717,7 +707,7 @@ class WorkerState(Generic[T]):
         """Filter out the queues that have had more than their share of the worker's time."""
         allowed: list[Source[T]] = []
         for source in contenders:
-            if source.queue in self.budget.deferred:
+            if source.account in self.budget.deferred:
                 source.waited_at = now
             else:
                 allowed.append(source)
@@ -746,10 +736,10 @@ class WorkerState(Generic[T]):
             unfinished = sum(subscription.unsettled - subscription.settling for subscription in source.subscriptions)
             prefetch = max(room - source.settling, unfinished // GROWTH_DIVISOR)
             if not source.active:
-                prefetch += self._fixed_lookahead or 0
+                prefetch += self._extra_tasks(source)
             self._instructions.append(source.subscribe(prefetch, now))
 
-        if now >= source.expected_until:
+        if now >= source.expected_until or source.is_moving:
             return free
         self._wake_by(source.expected_until)
         return free - source.need * min(room, source.credit + source.settling)
@@ -840,7 +830,7 @@ class WorkerState(Generic[T]):
 
     def _return_if_overdue(self, source: Source[T], now: float) -> None:
         """Return a queue's waiting tasks to the broker if they will not start soon."""
-        allowed = self._fixed_lookahead or 0
+        allowed = self._extra_tasks(source)
         if _is_next_pinned(source):
             allowed = max(allowed, 1)
         if not source.is_returning and len(source.waiting) > allowed:
@@ -907,7 +897,7 @@ class WorkerState(Generic[T]):
 
         # The queue is blocked, so also return its tasks that are waiting for something other than capacity.
         for task in tuple(self.tasks):
-            is_unwanted = task.stage in ("downloading", "limited") or (task.stage == "isolated" and reason != ISOLATING)
+            is_unwanted = task.stage == "downloading" or (task.stage == "isolated" and reason != ISOLATING)
             if is_unwanted and task.subscription.source is source:
                 self._dequeue(task)
                 self._settle(task, "stop", Returned(reason), now)
@@ -923,6 +913,8 @@ class WorkerState(Generic[T]):
         for source in self.sources:
             source.rate = max(source.starts / elapsed_s, source.rate / 2)
             source.starts = 0
+            if source.is_stored:  # A prefetched task would hold a permit, and would go ahead of other keys.
+                continue
             slots = self._slots_for(source)
             if self._refill_s:
                 wanted = adjust_remote_lookahead(source, slots, utilization, self._refill_s)
@@ -1049,6 +1041,8 @@ class WorkerState(Generic[T]):
         """Return why the worker accepts no tasks from a queue, or `None` if it accepts them."""
         if source.is_paused:
             return "its queue is paused"
+        if source.is_stored and not self.is_connected:  # A retry or a dead letter could not be published.
+            return "the broker is unavailable"
         for reason in self._blocks + source.blocks:
             if reason != ISOLATING:
                 return reason

@@ -26,6 +26,7 @@ from fogactors.tasks.executor.outcomes import (
     Duplicate,
     Early,
     FailedPermanently,
+    Moved,
     NotRun,
     Outcome,
     Recorded,
@@ -34,7 +35,7 @@ from fogactors.tasks.executor.outcomes import (
     Succeeded,
 )
 from fogactors.tasks.executor.state import Verdict
-from fogactors.tasks.payloads.cache import UNLIMITED, Pin, local_cache
+from fogactors.tasks.payloads.cache import Pin, local_cache
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import Reference, has_references
@@ -131,14 +132,9 @@ class Downloads(ExecutorHooks):
             return Duplicate()
         return FailedPermanently("bad_arguments", error_info(error))
 
-    def wait(self, held: HeldTask) -> None:
-        """On a small disk, release a waiting task's disk space for the tasks that can run."""
-        if self._permits.get(held) is not UNLIMITED:
-            self.forget(held)
-
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
         """Renew the payloads of a task that may run again. This includes a step's input, which a replay needs."""
-        if isinstance(outcome, Succeeded | Recorded | Returned) or not has_references(held.task.args):
+        if isinstance(outcome, Succeeded | Recorded | Returned | Moved) or not has_references(held.task.args):
             return
         if isinstance(outcome, Cancelled | Duplicate):
             await self._payloads.finish(held.task.id)

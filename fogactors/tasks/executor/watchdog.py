@@ -80,7 +80,8 @@ class Watchdog:
         while True:
             await anyio.sleep(self._config.watchdog_s / CHECKS)
             for source in tuple(self._sources):
-                await self._check(source)
+                if not source.is_stored:
+                    await self._check(source)
 
     async def _check(self, source: Source[Any]) -> None:
         received = source.received

@@ -17,11 +17,11 @@ from fogactors.embedded.journal import NAME, VERSION, Journal, copy, redo
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import BusError, ConfigError
-from fogactors.features.limits.store import LimitStore, Permit
 from fogactors.features.steps.store import StepStore
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import QueueFamily
 from tests.bus.support import Inbox
+from tests.features.limits.holder import Holder, entry
 from tests.support.errors import raises
 from tests.support.polling import eventually
 
@@ -232,8 +232,8 @@ async def test_permits_and_steps_survive_restart(tmp_path):
             keyspace = Keyspace()
             keyspace.keep(life.journal)
             store = local_store(keyspace)
-            wait = await LimitStore(store).acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
-            assert (wait is None) == (holder == "1")
+            claimed = await Holder(store, holder).claim(entries=[entry(holder)])
+            assert bool(claimed) == (holder == "1")
             assert await StepStore(store).put("task", "charge", holder, 60) == "1"
 
 

@@ -14,10 +14,10 @@ from fogactors.embedded.journal import NAME, Journal, redo
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StoreUnavailable
-from fogactors.features.limits.store import LimitStore, Permit
 from fogactors.features.steps.store import StepStore
 from fogactors.store import done_channel
 from fogactors.wire.messages import Heartbeat, TaskResult
+from tests.features.limits.holder import Holder, entry
 from tests.support.notifications import ready
 from tests.support.polling import eventually
 
@@ -95,10 +95,10 @@ async def test_write_is_not_observable_before_it_is_saved(tmp_path, monkeypatch)
 
 
 async def test_full_disk_fails_only_durable_writes(tmp_path):
-    permit = Permit("k", "c", "1", "1", 1, 0, 60)
     async with opened(tmp_path) as (keyspace, store):
         await store.record(RESULT)
-        await LimitStore(store).acquire(permit)
+        holder = Holder(store)
+        await holder.claim(entries=[entry("a")])
         file = keyspace.database.journal._connection
         file.execute("PRAGMA max_page_count = 1").fetchall()
         with pytest.raises(StoreUnavailable):
@@ -107,7 +107,7 @@ async def test_full_disk_fails_only_durable_writes(tmp_path):
             await store.history.append(b"chunk")
         assert (await store.history.read(0)).chunks == []
         assert await store.result("me-1") == RESULT
-        assert await LimitStore(store).renew(permit)
+        assert await holder.renew("a")
         file.execute("PRAGMA max_page_count = 100000").fetchall()
 
 

@@ -13,10 +13,10 @@ from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StoreUnavailable
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
-from fogactors.features.limits.store import LimitStore, Permit
 from fogactors.store import Claim, Lease, Store, done_channel
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
+from tests.features.limits.holder import Holder, entry
 
 pytestmark = pytest.mark.asyncio
 
@@ -176,12 +176,12 @@ async def test_unused_keyspace_is_garbage_collected():
 
 
 async def test_system_clock_change_affects_timestamps_but_does_not_expire_permits(store, monkeypatch):
-    assert await LimitStore(store).acquire(Permit("k", "c", "1", "1", 1, 0, 60)) is None
+    assert await Holder(store).claim(entries=[entry("a")]) == ["a"]
     tomorrow = int(time.time()) + 86_400
     monkeypatch.setattr(time, "time", lambda: tomorrow)
     await store.history.append(b"chunk")
     assert (await store.history.read(0)).first == tomorrow * 1_000_000
-    assert await LimitStore(store).acquire(Permit("k", "c", "2", "2", 1, 0, 60)) is not None
+    assert await Holder(store, "second").claim(entries=[entry("b")]) == []
 
 
 @pytest.mark.expensive

@@ -124,7 +124,7 @@ async def test_limit_key_can_come_from_previous_step_result():
 
 async def test_steps_wait_for_limit_in_member_order():
     def waiting():
-        return sum(system.store.execute("ZCARD", key) for key in system.store.keys("fog:limit:waiting:*"))
+        return system.store.execute("ZCARD", "fog:limit:lists")
 
     async with shop.testing() as system:
         handle = await gather(map(in_turn.call, range(25))).submit()

@@ -8,19 +8,18 @@ from itertools import pairwise
 import anyio
 import pytest
 
-from fogactors import Service
+from fogactors import Service, SharedLimit
 from fogactors.bus.commands import CommandClient
+from fogactors.core import ActorExited
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
-from fogactors.features.limits import limiter
-from fogactors.features.limits.limiter import PermitLost
-from fogactors.features.limits.store import LimitStore, Permit, PermitWait
+from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.hooks import PermitLost
+from fogactors.features.limits.store import CLAIMS
 from fogactors.ops.queues import set_paused
-from fogactors.tasks.events import DuplicateResult, TaskIsolated, TaskRequeued, TaskStarted, ThreadAbandoned
+from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
-from fogactors.tasks.requests import Pause
-from fogactors.tasks.retry import step_for
-from fogactors.wire.topology import RETRY_STEPS_S
+from fogactors.tasks.requests import Pause, Resume
 from tests.support.errors import Mentions, raises
 from tests.support.outages import outages
 from tests.support.polling import eventually
@@ -69,12 +68,18 @@ class Shop:
             await handle.result(timeout=30)
 
 
-async def wait_limited(handle, received_after=None):
+async def wait_limited(handle):
     async def is_limited():
-        status = await handle.status()
-        return status.note == Mentions("limit") and (received_after is None or status.since > received_after)
+        return (await handle.status()).note == Mentions("limit")
 
-    await eventually(is_limited, "a task that waits for its permit")
+    await eventually(is_limited, "a task that waits for its turn")
+
+
+async def wait_for_backlog(fog, count):
+    async def is_reached():
+        return sum(each.waiting for each in await limit_backlogs(local_store(fog.store))) == count
+
+    await eventually(is_reached, f"{count} waiting tasks", 60)
 
 
 async def test_executors_share_and_saturate_limit():
@@ -99,9 +104,7 @@ async def test_executors_share_and_saturate_rate():
 
 @pytest.mark.expensive
 @pytest.mark.real_time
-async def test_short_tasks_start_in_order_without_delay_or_polling(monkeypatch):
-    # Without this cap, a stall would inflate the estimated wait and send some tasks to a delay queue.
-    monkeypatch.setattr(limiter, "MAX_INTERVAL_S", 0.02)
+async def test_short_tasks_start_in_order_without_delay_or_polling():
     shop = Shop(at_once=1)
     async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=3600)):
         with anyio.fail_after(30):
@@ -118,16 +121,6 @@ async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
             await shop.work.submit(number, Order(customer))
         await (await shop.plain.submit()).result(timeout=120)
         await eventually(lambda: sorted(shop.started) == [0, 1, 2], "one run for each customer")
-
-
-@pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
-async def test_tasks_far_back_in_waiting_list_are_delayed_without_missing_their_turn(at_once, interval_s, run_s):
-    permit = Permit("", "", "", "", at_once, interval_s, 15.0)
-    waits = (PermitWait(position, 0, 0, run_s, 0, 0, at_once, interval_s, 1024, 0) for position in range(10_000))
-    spare = [limiter.delay_for(permit, wait) for wait in waits]
-    assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
-    assert 1 <= sum(each < 1 for each in spare) <= 100
-    assert sum(1 / step_for(each, RETRY_STEPS_S) for each in spare if each >= 1) < 250  # per second
 
 
 @pytest.mark.parametrize(("rate", "interval_s"), [("1/s", 1), ("2/min", 30), ("3/15min", 300), ("0.5/h", 7200)])
@@ -158,29 +151,30 @@ async def test_cancelled_task_leaves_waiting_list():
         await wait_limited(second)
         await wait_limited(third)
         await second.cancel()
-        [key] = fog.store.keys("fog:limit:waiting:*")
-        await eventually(lambda: fog.store.execute("ZCARD", key) == 1, "one waiting task")
+        await wait_for_backlog(fog, 1)
         await shop.finish([first, third])
     assert shop.started == [0, 2]
 
 
-async def test_waiting_task_starts_even_if_permit_notification_is_lost():
+async def test_other_worker_starts_waiting_tasks_even_if_notifications_are_lost():
     shop = Shop(at_once=1)
-    async with shop.testing(limit_lease_s=3600, timings=fast(limit_poll_s=0.05)) as fog:
+    async with shop.testing(serve=("light", "heavy"), timings=fast(limit_poll_s=0.05)) as fog:
         fog.store.drop_notifications = True
-        handles = await shop.submit(3)
-        await wait_limited(handles[2])
+        handles = [await shop.work.options(tier=tier).submit(0) for tier in ("light", "heavy") * 3]
         await shop.finish(handles)
 
 
-async def test_pause_requeues_waiting_tasks():
+async def test_paused_executor_leaves_waiting_tasks_in_their_list():
     shop = Shop(at_once=1)
-    async with shop.testing() as fog:
-        await wait_limited((await shop.submit(3))[2])
+    async with shop.testing(skip_delays=False) as fog:
+        handles = await shop.submit(3)
+        await wait_for_backlog(fog, 2)
         await fog.executor().ask(Pause())
-        shop.go.set()
-        await eventually(lambda: fog.ready("tasks.normal") == 2, "both tasks in their queue")
-        assert not any(each.delivery_count for each in await fog.peek("tasks.normal"))
+        await shop.finish(handles[:1])
+        await anyio.sleep(60)
+        assert shop.started == [0]
+        await fog.executor().ask(Resume())
+        await shop.finish(handles)
 
 
 async def test_waiting_tasks_in_paused_queue_are_skipped_until_resume():
@@ -190,34 +184,22 @@ async def test_waiting_tasks_in_paused_queue_are_skipped_until_resume():
         handles = await shop.submit(3)
         await wait_limited(handles[2])
         await set_paused(*queue, paused=True)
-        await fog.recorder.wait_for(TaskRequeued)
+        await anyio.sleep(0.1)  # The executor receives the command.
         await shop.finish([await shop.work.options(priority="high").submit(3)])
         assert shop.started == [0, 3]
         await set_paused(*queue, paused=False)
         await shop.finish(handles)
 
 
-async def test_drain_logs_only_started_tasks_at_info_level():
-    shop = Shop(at_once=1)
-    async with shop.testing() as fog:
-        handles = await shop.submit(3)
-        await wait_limited(handles[2])
-        await fog.stop()
-        await fog.recorder.wait_for(TaskRequeued, count=3)
-        levels = {event.task_id: event.level for event in fog.recorder.of(TaskRequeued)}
-        assert [levels[handle.id] for handle in handles] == ["info", "debug", "debug"]
-
-
-async def test_drain_requeues_waiting_tasks_and_releases_permit():
+async def test_drain_releases_permit_and_leaves_waiting_tasks():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=3600) as fog:
-        await wait_limited((await shop.submit(3))[2])
+        await shop.submit(3)
+        await wait_for_backlog(fog, 2)
         await fog.stop()
-        await eventually(lambda: fog.ready("tasks.normal") == 3, "all tasks in their queue")
-        assert not any(each.delivery_count for each in await fog.peek("tasks.normal"))
-        assert (
-            await LimitStore(local_store(fog.store)).acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
-        )
+        await fog.recorder.wait_for(TaskRequeued)
+        await eventually(lambda: not fog.store.execute("EXISTS", CLAIMS), "the release of the permit")
+        await wait_for_backlog(fog, 2)
     assert shop.started == [0]
 
 
@@ -227,12 +209,14 @@ async def test_worker_crashes_do_not_count_against_waiting_task():
     async with shop.testing(serve=("light", "heavy")) as fog:
         await shop.work.options(cpu=1.0).submit(0)  # This task fills the heavy worker.
         await fog.recorder.wait_for(TaskStarted)
-        handle, killed_at = await shop.work.submit(1), None
-        for _ in range(5):
-            await wait_limited(handle, killed_at)
-            killed_at = fog.now()
+        handle = await shop.work.submit(1)
+        for kills in range(1, 5):
+            await wait_limited(handle)
             fog.kill("tier-executor-light")
+            await fog.recorder.wait_for(ActorExited, count=kills)
+            await anyio.sleep(0.05)
         await shop.finish([handle])
+        assert (await handle.outcome(1)).attempts == 1
         assert not fog.recorder.of(TaskIsolated)
 
 
@@ -254,7 +238,8 @@ async def test_duplicate_waiting_task_runs_once_without_counting_as_crash():
         for body in [message(shop.work, b'{"number": 1}', hops=1)] * 2:
             await publish(fog, body)
         assert (await shop.service.handle("foreign-1").outcome(30)).attempts == 1
-        await fog.recorder.wait_for(DuplicateResult)
+        await wait_for_backlog(fog, 0)
+        await settled(fog)
     assert shop.started == [0, 1]
 
 
@@ -351,7 +336,9 @@ async def test_missing_field_is_rejected_by_submitter_and_worker():
     [
         *(({"at_once": each}, ("at_once", 1)) for each in (0, 1.5, True, "3")),
         *(({"rate": each}, ("rate", "10/s")) for each in (10, "", "0/s", "1/0s", "-1/s", "10/week")),
-        ({"per": "order"}, ("per", "at_once", "rate")),
+        *(({"keep_latest": each}, ("keep_latest", 1)) for each in (0, 1.5, True)),
+        ({"limit": "api"}, ("limit", "SharedLimit")),
+        ({"limit": SharedLimit("api", at_once=1), "rate": "1/s"}, ("limit", "rate")),
         *(({"at_once": 1, "per": each}, ("per", "number", "order")) for each in ("x", "order.", 1)),
     ],
 )

@@ -4,16 +4,18 @@
 
 from __future__ import annotations
 
+import json
 import random
 import time
 from itertools import accumulate, pairwise
 
 import anyio
 import pytest
+import redis
 
-from fogactors.features.limits.store import SKIP_AFTER_S
+from fogactors.wire.work import backup_queue
 from tests.service.test_processes import Application, dead_letters, fog
-from tests.support.fog import Command, Fog
+from tests.support.fog import Command, Fog, connected
 from tests.support.polling import eventually
 
 __all__ = ["fog"]
@@ -108,7 +110,7 @@ async def test_concurrency_limit_holds_while_workers_are_killed(fog: Fog, second
     assert await dead_letters(fog.services) == 0
     await eventually(lambda: app.running(killed)[-1][1] == 3, "all permits in use again")
     if seconds == 60:  # the short form must pass on a loaded machine
-        assert gap_s < LEASE_S + SKIP_AFTER_S  # the next task may have been requeued to isolate a suspect
+        assert gap_s < LEASE_S + 2  # the next task may have been requeued to isolate a suspect
 
 
 @pytest.mark.parametrize("seconds", [2, pytest.param(10, marks=pytest.mark.slow)])
@@ -136,6 +138,49 @@ async def test_concurrency_limit_of_one_holds_for_a_large_backlog_of_short_tasks
     print(f"{starts[-1][0] - starts[0][0]:.1f} s, {passed} out of order")
     assert sorted(number for _, _, number in starts) == list(range(10_000))
     assert max(count for _, count in app.running({})) == 1
+
+
+async def test_tasks_survive_a_kill_and_the_loss_of_the_store(fog: Fog):
+    if fog.services.is_up:
+        pytest.skip("the broker and the store of `up` share one journal")
+    app = Limited(fog, "at_once=4")
+    [worker] = await app.workers(1)
+    await app.submit(300, 0.05)
+    await eventually(lambda: len(app.noted("start")) >= 20, "the first starts")
+    worker.kill9()
+    with redis.Redis.from_url(fog.services.environment()["FOGACTORS_STORE__URL"]) as client:
+        client.flushdb()
+    await app.workers(1)
+    await eventually(lambda: len({number for _, _, number in app.noted("end")}) == 300, "all tasks", 120)
+
+
+async def test_queues_shows_the_largest_keys_and_purge_removes_them_with_their_backups(fog: Fog):
+    app = Limited(fog, "rate='1/d', per='number'")
+    [worker] = await app.workers(1)
+    queue = f"work.{app.code.service.name}"
+
+    async def keys():
+        limits = json.loads((await fog.run("queues", queue, "--json")).out)["limits"]
+        return [(key["key"], key["waiting"]) for limit in limits for key in limit["keys"]]
+
+    async def is_waiting():
+        return await keys() == [("number=7", 4), ("number=8", 1)]
+
+    async with app.code.service as service:
+        handles = await service.submit_many(app.code.limited.call(number) for number in (7, 8, 7, 8, 7, 7, 7))
+        await service.results(handles[:2], timeout=60)
+        await eventually(is_waiting, "two waiting keys", 60)
+        assert "number=7" in (await fog.run("queues")).out
+        hidden = await fog.run("queues", CONSOLE__HIDE="number")
+        assert "number=(hidden)" in hidden.out
+
+        worker.kill9()
+        done = await fog.run("task", "purge", queue, "--yes", "--json")
+        assert json.loads(done.out)["cancelled"] == 5
+        assert {(await handle.outcome(60)).state for handle in handles[2:]} == {"cancelled"}
+    assert await keys() == []
+    async with connected(fog.services) as bus:
+        assert (await bus.inspect(backup_queue(service.name))).ready == 0
 
 
 async def test_unique_submits_create_one_task_until_it_is_cancelled(fog: Fog):

@@ -1,215 +1,322 @@
-"""The contract of every store: permits, rates and waiting lists."""
+"""The contract of every store: fair queues, permits and rates."""
 
 import anyio
 import pytest
+from msgspec import json
+from msgspec.structs import replace
 
-from fogactors.features.limits.store import (
-    FRONT,
-    PRUNE,
-    SKIP_AFTER_S,
-    SKIP_NEXT_S,
-    STATE,
-    LimitStore,
-    Permit,
-    limit_backlogs,
-)
-from fogactors.store.results import CANCELLED
+from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.store import BATCH, CHANNEL, READY, RESERVED_S, TOGETHER_S, Rule, ScheduleDue
+from tests.features.limits.holder import ONE_AT_ONCE, QUEUE, Holder, entry
 
 pytestmark = pytest.mark.asyncio
 
-CHANNEL = "fog:limit:shop"
+UNLIMITED = Rule()
+HOURLY = Rule(interval=3600)
+HIGH = f"{QUEUE}.high"
+HEAVY = f"{QUEUE}.heavy"
 
 
-HIGH, NORMAL, LOW = range(3)
+@pytest.fixture
+def first(store) -> Holder:
+    return Holder(store)
 
 
-def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0, level=NORMAL):
-    return Permit(f"shop work {key}", CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s, level)
+@pytest.fixture
+def second(other) -> Holder:
+    return Holder(other, "second")
 
 
-async def announce(store, owner, uptime_s, at_once=0, interval_s=0.0):
-    return await LimitStore(store).announce(CHANNEL, owner, uptime_s, {"shop work": (at_once, interval_s)})
+async def run_all(holder: Holder, slots: int = 1) -> list[str]:
+    """Claim and finish tasks until none can start, and return their IDs in order."""
+    started = []
+    claimed = await holder.claim(slots)
+    while claimed:
+        started += claimed
+        claimed = await holder.finish(*claimed, slots=slots)
+    return started
 
 
-async def test_clients_share_the_permits_for_a_key(store, other):
-    assert await LimitStore(store).acquire(permit("a", at_once=2)) is None
-    assert await LimitStore(other).acquire(permit("b", at_once=2)) is None
-    wait = await LimitStore(store).acquire(permit("c", at_once=2))
-    assert wait.position == 0
-    assert wait.retry_after_s == pytest.approx(60, abs=10)
-    assert await LimitStore(store).acquire(permit("d", key="another")) is None
+# -- turns
 
 
-async def test_acquiring_and_releasing_a_permit_are_idempotent(store):
-    for ticket in "aab":
-        assert await LimitStore(store).acquire(permit(ticket, at_once=2)) is None
-    for _ in range(2):
-        await LimitStore(store).release(permit("a", at_once=2), 0.0)
-    assert await LimitStore(store).acquire(permit("c", at_once=2)) is None
-    assert await LimitStore(store).acquire(permit("d", at_once=2)) is not None
+@pytest.mark.parametrize("slots", [1, 2, 100])
+async def test_keys_take_turns(first, slots):
+    for key, count in (("a", 4), ("b", 2), ("c", 1)):
+        await first.add(*(entry(f"{key}{number}", UNLIMITED, key=key) for number in range(count)))
+    assert await run_all(first, slots) == ["a0", "b0", "c0", "a1", "b1", "a2", "a3"]
 
 
-async def test_released_permit_goes_to_first_waiter_and_notifies_it(store, other):
-    await LimitStore(store).acquire(permit("a"))
-    assert [(await LimitStore(store).acquire(permit(ticket))).position for ticket in "cbdc"] == [0, 0, 2, 1]
-    async with other.listen(CHANNEL) as notices:
-        await LimitStore(store).release(permit("a"), 0.0)
-        assert await LimitStore(store).acquire(permit("c")) is not None
+async def test_lone_key_uses_every_slot(first, second):
+    await first.add(*(entry(number, UNLIMITED, key="a") for number in range(10)))
+    assert [len(await holder.claim(5)) for holder in (first, second)] == [5, 5]
+
+
+async def test_worker_claims_only_from_its_queues(store, first):
+    await first.add(entry("heavy", UNLIMITED, queue=HEAVY), entry("light", UNLIMITED))
+    assert await first.claim() == ["light"]
+    assert await Holder(store, "large", (HEAVY,)).claim() == ["heavy"]
+
+
+async def test_new_task_notifies_other_workers(first, other):
+    async with other.listen(f"{CHANNEL}shop") as notifications:
+        await first.add(entry("a"))
         with anyio.fail_after(10):
-            assert await anext(notices) == '{"subject":"shop work k","turn":[1,"b"]}'
-    assert await LimitStore(store).acquire(permit("b")) is None
+            assert json.decode(await anext(notifications), type=ScheduleDue) == ScheduleDue(READY + QUEUE, 0.0)
 
 
-async def test_unresponsive_waiter_is_skipped_without_losing_its_place_in_line(store, harness):
-    for ticket in "abcd":
-        await LimitStore(store).acquire(permit(ticket))
-    await LimitStore(store).release(permit("a"), 0.0)
-    await harness.advance(SKIP_AFTER_S + 0.01)
-    assert await LimitStore(store).acquire(permit("c")) is None
-    assert [(await LimitStore(store).acquire(permit(ticket))).position for ticket in "dbd"] == [0, 0, 1]
-    await LimitStore(store).release(permit("c"), 0.0)
-    await harness.advance(SKIP_NEXT_S + 0.01)  # The ticket is skipped sooner the second time.
-    assert await LimitStore(store).acquire(permit("d")) is None
+async def test_message_is_added_once_and_other_attempt_must_wait(first):
+    assert await first.add(entry("a"), entry("a"), entry("a", digest="other")) == [True, True, False]
+    assert await run_all(first) == ["a"]
 
 
-async def test_withdrawn_waiter_is_removed_from_waiting_list(store):
-    for ticket in "abc":
-        await LimitStore(store).acquire(permit(ticket))
-    await LimitStore(store).release(permit("b"), 0.0)
-    assert (await LimitStore(store).acquire(permit("c"))).position == 0
+# -- permits
 
 
-async def test_expired_permit_goes_to_another_holder_and_cannot_be_renewed(store, harness):
-    await LimitStore(store).acquire(permit("a", lease_s=0.05))
-    await harness.advance(0.1)
-    assert await LimitStore(store).acquire(permit("b")) is None
-    assert not await LimitStore(store).renew(permit("a"))
-    await LimitStore(store).release(permit("a"), 0.0)
-    assert await LimitStore(store).acquire(permit("c")) is not None
+async def test_workers_share_the_permits_of_a_key(first, second):
+    await first.add(*(entry(name, Rule(at_once=2), key="k") for name in "abcd"), entry("other", key="other"))
+    assert await first.claim(1) == ["a"]
+    assert await second.claim() == ["other", "b"]
+    assert await first.finish("a") == ["c"]
 
 
-async def test_renewal_extends_permit(store, harness):
-    await LimitStore(store).acquire(permit("a", lease_s=0.1))
-    assert await LimitStore(store).renew(permit("a"))
+async def test_released_task_keeps_its_position(first, second):
+    await first.claim(entries=[entry("a"), entry("b")])
+    await first.release("a")
+    assert await second.claim() == ["a"]
+    assert not second.grants["a"].entry.is_redelivered
+
+
+async def test_expired_permit_counts_as_failure_and_cannot_be_renewed(store, second, harness):
+    crashed = Holder(store, lease_s=0.1)
+    await crashed.claim(entries=[entry("a"), entry("b")])
     await harness.advance(0.2)
-    assert await LimitStore(store).acquire(permit("b")) is not None
+    assert await second.claim() == ["a"]
+    assert second.grants["a"].entry.failures == 1
+    assert not await crashed.renew("a")
 
 
-async def test_renewal_restores_permit_lost_by_store(store):
-    assert await LimitStore(store).renew(permit("a"))
-    assert await LimitStore(store).acquire(permit("b")) is not None
+async def test_renewal_extends_permit(store, second, harness):
+    holder = Holder(store, lease_s=0.1)
+    await holder.claim(entries=[entry("a")])
+    holder.lease_s = 60
+    assert await holder.renew("a")
+    await harness.advance(0.2)
+    assert await second.claim() == []
 
 
-async def test_rate_limit_spaces_starts_evenly_even_after_idle_period(store, harness):
-    assert await LimitStore(store).acquire(permit("a", at_once=0, interval_s=0.05)) is None
-    await harness.advance(0.4)
-    assert await LimitStore(store).acquire(permit("b", at_once=0, interval_s=0.05)) is None
-    wait = await LimitStore(store).acquire(permit("c", at_once=0, interval_s=100))
-    assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
+async def test_renewal_restores_permit_that_the_store_has_lost(first, second, harness):
+    await first.claim(entries=[entry("a")])
+    await harness.wipe()
+    assert await first.renew("a")
+    assert await second.claim(entries=[entry("b")]) == []
 
 
-async def test_permit_wait_response_includes_average_task_run_time(store):
-    for ticket, run_s in (("a", 1.0), ("b", 2.0)):
-        await LimitStore(store).acquire(permit(ticket))
-        await LimitStore(store).release(permit(ticket), run_s)
-    await LimitStore(store).acquire(permit("c"))
-    assert (await LimitStore(store).acquire(permit("d"))).run_s == pytest.approx(1.1)
+async def test_kept_permit_blocks_the_key_after_its_task_has_finished(first):
+    await first.claim(entries=[entry("a"), entry("b")])
+    assert await first.release("a", slots=1, is_finished=True, is_kept=True) == []
+    assert await first.finish("a") == ["b"]
 
 
-async def test_position_counts_higher_priorities_of_the_same_key_only(store):
-    for key in "jk":
-        await LimitStore(store).acquire(permit("running", key=key))
-    await LimitStore(store).acquire(permit("a", key="j", level=HIGH))
-    waiters = [permit("b", level=LOW), permit("c"), permit("d", level=HIGH), permit("e", level=HIGH)]
-    for each in waiters:
-        await LimitStore(store).acquire(each)
-    assert [(await LimitStore(store).acquire(each)).position for each in waiters] == [3, 2, 0, 1]
+async def test_repeated_request_returns_the_same_tasks(first):
+    request = first.request(1, entries=[entry("a", HOURLY), entry("b", HOURLY)])
+    replies = [await first.send(request) for _ in range(2)]
+    assert [[grant.entry.id for grant in reply.grants] for reply in replies] == [["a"], ["a"]]
 
 
-async def test_absent_high_priority_does_not_block_low_priority(store, harness):
-    for each in (permit("running"), permit("a", level=HIGH), permit("b", level=LOW)):
-        await LimitStore(store).acquire(each)
-    await LimitStore(store).release(permit("running"), 0.0)
-    await harness.advance(SKIP_AFTER_S + 0.01)
-    assert await LimitStore(store).acquire(permit("b", level=LOW)) is None
+async def test_tasks_of_a_lost_reply_return_without_a_failure(first):
+    await first.claim(entries=[entry("a")])
+    reply = await first.send(replace(first.request(1), received=0))
+    assert [(grant.entry.id, grant.entry.failures) for grant in reply.grants] == [("a", 0)]
 
 
-async def test_raised_rate_counts_from_the_last_start(store):
-    await LimitStore(store).acquire(permit("a", at_once=0, interval_s=86_400))
-    wait = await LimitStore(store).acquire(permit("b", at_once=0, interval_s=100))
-    assert wait.rate_s == pytest.approx(100, abs=10)
+async def test_delayed_request_claims_nothing(first):
+    delayed = first.request(1)
+    await first.add(entry("a"))
+    assert (await first.send(delayed)).grants == []
 
 
-async def test_clock_set_back_delays_next_start_by_one_interval_at_most(store, harness):
-    await LimitStore(store).acquire(permit("a", at_once=0, interval_s=100))
-    harness.execute("HSET", STATE + permit("a").key, "next_start", 1e10)
-    assert (await LimitStore(store).acquire(permit("b", at_once=0, interval_s=100))).rate_s == pytest.approx(100)
+# -- rates
 
 
-@pytest.mark.parametrize("order", [("old", "new"), ("new", "old")])
-async def test_rule_of_the_newest_worker_applies_to_all(store, order):
-    for owner in order:
-        await announce(store, owner, *{"old": (1000, 1), "new": (0, 2)}[owner])
-    assert [await LimitStore(store).acquire(permit(each, at_once=1)) is None for each in "abc"] == [True, True, False]
-
-
-async def test_task_without_limit_is_announced_only_while_it_has_a_backlog(store):
-    assert not await announce(store, "new", 0)
-    for ticket in "ab":
-        await LimitStore(store).acquire(permit(ticket))
-    assert await announce(store, "new", 0)
-    assert await LimitStore(store).acquire(permit("b")) is None
-
-
-async def test_ticket_expires_at_its_deadline(store, harness):
-    await LimitStore(store).acquire(permit("a"))
-    await LimitStore(store).acquire(permit("b"), 0.05)
-    await harness.advance(0.1)
-    assert await limit_backlogs(store) == ()
-    assert (await LimitStore(store).acquire(permit("c"))).position == 0
-
-
-async def test_renewal_extends_tickets_and_reports_missing_ones(store, harness):
-    await LimitStore(store).acquire(permit("a"))
-    await LimitStore(store).acquire(permit("b"), 1.0)
-    ttls_s = {permit(each).entry: 60.0 for each in "bc"}
-    assert await LimitStore(store).renew_tickets("shop work", ttls_s) == {permit("c").entry}
+async def test_rate_allows_no_burst_after_an_idle_period(first, harness):
+    rule = Rule(interval=0.5)
+    await first.finish(*await first.claim(entries=[entry("a", rule)]))
     await harness.advance(1.1)
-    assert [each.waiting for each in await limit_backlogs(store)] == [1]
+    assert await first.claim(entries=[entry(name, rule) for name in "bc"]) == ["b"]
 
 
-async def test_backlog_counts_all_keys_and_estimates_the_longest(store):
-    for key, count in {**dict.fromkeys(map(str, range(60)), 2), "45x": 11}.items():
-        for number in range(count):
-            await LimitStore(store).acquire(permit(f"{number:02}", key=key, at_once=0, interval_s=1000))
+async def test_reply_says_when_the_rate_allows_the_next_start(first):
+    reply = await first.send(first.request(2, entries=[entry(name, HOURLY) for name in "ab"]))
+    assert reply.waits_s[READY + QUEUE] == pytest.approx(3600, abs=1)
+
+
+async def test_task_that_did_not_start_does_not_count_toward_the_rate(first):
+    await first.claim(entries=[entry(name, HOURLY) for name in "abc"])
+    assert await first.release("a", slots=1, is_finished=True) == ["b"]
+    assert await first.finish("b") == []
+
+
+async def test_starts_after_downloads_are_spaced(first, harness):
+    await first.claim(entries=[entry(name, Rule(interval=1), has_payloads=True) for name in "ab"])
+    await harness.advance(1.1)
+    assert await first.claim() == ["b"]
+    assert await first.limits.pace("shop work ") == 0
+    assert 0 < await first.limits.pace("shop work ") <= 1
+
+
+async def test_rate_continues_from_the_state_of_version_0_3(first, store, harness):
+    next_start = store.clock.now().timestamp() + 1800
+    harness.execute("HSET", "fog:limit:state:shop work ", "next_start", next_start, "interval", 3600)
+    assert await first.claim(entries=[entry("a", HOURLY)]) == []
+
+
+# -- priorities and order
+
+
+async def test_one_at_once_keeps_the_order_across_queues(store, first, harness):
+    heavy = Holder(store, "large", (HEAVY,))
+    await first.add(entry("a", queue=HEAVY), entry("b"))
+    await harness.advance(RESERVED_S + 0.1)
+    assert await first.claim() == []
+    assert await run_all(heavy) == ["a"]
+    assert await first.claim() == ["b"]
+
+
+async def test_tasks_that_enter_together_are_sorted_but_a_late_task_goes_last(first, second, harness):
+    await first.add(entry("b", due=20), entry("d", due=40))
+    await second.add(entry("a", due=10), entry("c", due=30))
+    await harness.advance(TOGETHER_S + 0.1)
+    await first.add(entry("late", due=5))
+    assert await run_all(first) == ["a", "b", "c", "d", "late"]
+
+
+async def test_last_permit_goes_to_the_higher_priority_of_another_worker(store, first):
+    rule = Rule(at_once=2)
+    await first.add(entry("a", rule), entry("b", rule), entry("urgent", rule, queue=HIGH, level=0))
+    assert await first.claim() == ["a"]
+    assert await Holder(store, "other", (HIGH,)).claim() == ["urgent"]
+
+
+async def test_queue_without_a_worker_delays_a_key_only_once(first, harness):
+    await first.add(entry("urgent", queue=HIGH, level=0), entry("a"), entry("b"))
+    assert await first.claim() == []
+    await harness.advance(RESERVED_S + 0.1)
+    assert await run_all(first) == ["a", "b"]
+
+
+# -- dismissals
+
+
+async def test_keep_latest_dismisses_the_oldest_tasks_once(first):
+    rule = Rule(at_once=1, keep_latest=2)
+    entries = [entry(position, rule, position=position) for position in (2, 3, 4, 1)]
+    assert await first.claim(0, entries=entries) == ["1", "2"]
+    assert all(grant.is_dismissed and grant.entry.is_replaced for grant in first.grants.values())
+    assert await first.finish("1", "2") == ["3"]
+
+
+async def test_replaced_task_is_dismissed_again_after_a_crash(store, second, harness):
+    rule = Rule(at_once=1, keep_latest=1)
+    await Holder(store, lease_s=0.1).add(entry("a", rule), entry("b", rule))
+    await harness.advance(0.2)
+    assert await second.claim(0) == ["a"]
+    assert second.grants["a"].entry.is_replaced
+
+
+async def test_expired_task_is_dismissed_without_a_permit(first, harness):
+    await first.claim(entries=[entry("a"), entry("b", expires_s=0.1)])
+    await harness.advance(0.2)
+    assert await first.claim(0) == ["b"]
+    assert first.grants["b"].is_dismissed
+
+
+async def test_running_task_cannot_be_dismissed(first, second):
+    await first.claim(entries=[entry("a"), entry("b")])
+    assert await second.claim(dismissals=["a", "b", "unknown"]) == ["b"]
+
+
+# -- rules
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["old first", "new first"])
+async def test_rule_of_the_newest_worker_applies_to_all(first, second, order):
+    for holder, at_once, uptime_s in [(first, 1, 100), (second, 3, 0)][::order]:
+        await holder.announce(Rule(at_once), uptime_s)
+    assert len(await first.claim(entries=[entry(name) for name in "abcd"])) == 3
+
+
+async def test_retracted_rule_yields_to_an_older_worker(first, second):
+    await second.announce(Rule(at_once=3), ttl_s=0)
+    await first.announce(ONE_AT_ONCE, uptime_s=100)
+    assert await first.claim(entries=[entry(name) for name in "ab"]) == ["a"]
+
+
+async def test_raised_rate_applies_to_every_waiting_key(first, harness):
+    keys = [f"k{number}" for number in range(2 * BATCH)]
+    await first.add(*(entry(f"{key}-{number}", HOURLY, key=key) for key in keys for number in range(2)))
+    assert len(await run_all(first, 100)) == len(keys)
+    while (await first.announce(Rule(interval=0.01))).has_more:
+        pass
+    await harness.advance(0.02)
+    assert len(await run_all(first, 100)) == len(keys)
+
+
+async def test_task_without_a_limit_stores_no_rule(first):
+    overview = await first.announce(None)
+    assert not overview.has_tasks
+    assert not overview.must_sweep
+
+
+async def test_limit_that_no_worker_defines_releases_its_tasks(first):
+    await first.add(*(entry(name, HOURLY, limit="removed") for name in "ab"))
+    await first.announce(None)
+    assert await first.claim() == ["a", "b"]
+    assert first.grants["a"].is_unowned
+
+
+async def test_one_worker_at_a_time_sweeps_the_backups(first, second):
+    assert [(await holder.announce(ONE_AT_ONCE)).must_sweep for holder in (first, second)] == [True, False]
+
+
+# -- backups
+
+
+async def test_review_distinguishes_finished_tasks_from_lost_ones(first):
+    entries = [entry(name) for name in ("done", "waiting")]
+    reply = await first.send(first.request(1, entries=entries))
+    await first.finish("done", slots=0)
+    ids = [reply.backup_id, reply.backup_id, "unknown"]
+    _, findings = await first.limits.review_backups("shop", [*entries, entry("lost")], ids, [b"{}"] * 3)
+    assert findings == ["finished", "unfinished", "restored"]
+    assert await run_all(first) == ["waiting", "lost"]
+
+
+async def test_sweep_forgets_old_backups(first, harness):
+    reply = await first.send(first.request(1, entries=[entry("a")]))
+    await first.finish("a")
+    await harness.advance(0.1)
+    await first.limits.end_sweep("shop", 0.0, 30.0)
+    _, findings = await first.limits.review_backups("shop", [entry("a")], [reply.backup_id], [b""])
+    assert findings == ["lost"]
+
+
+# -- reports
+
+
+async def test_backlog_lists_the_largest_keys_and_their_waits(first, store, harness):
+    await first.claim(entries=[entry(number, HOURLY, key=key) for number, key in enumerate("aabbbb")])
+    await harness.advance(0.1)
     [backlog] = await limit_backlogs(store)
-    assert (backlog.service, backlog.task, backlog.waiting, backlog.interval_s) == ("shop", "work", 70, 1000)
-    assert backlog.wait_s == pytest.approx(10_000, abs=100)
+    assert backlog.queues == {QUEUE: 4}
+    assert [(key.key, key.waiting, key.running) for key in backlog.keys] == [("key=b", 3, 1), ("key=a", 1, 1)]
+    assert backlog.wait_s == pytest.approx(3 * 3600, abs=30)
+    assert 0.09 < backlog.keys[0].oldest_s < 30
 
 
-async def test_backlog_of_concurrency_limit_is_estimated_from_run_times(store):
-    for ticket in "abcd":
-        await LimitStore(store).acquire(permit(ticket))
-    assert [each.wait_s for each in await limit_backlogs(store)] == [None]
-    await LimitStore(store).release(permit("a"), 5.0)
-    assert [each.wait_s for each in await limit_backlogs(store)] == [15.0]
-
-
-@pytest.mark.system
-async def test_dead_tickets_behind_a_live_one_do_not_inflate_positions(store):
-    for ticket in ("0", "1"):
-        await LimitStore(store).acquire(permit(ticket, lease_s=600))
-    for number in range(FRONT + 10):
-        await LimitStore(store).acquire(permit(f"2 0:unknown.flow.{number}"))
-    assert (await LimitStore(store).acquire(permit("3"))).position < FRONT
-
-
-@pytest.mark.expensive
-async def test_cancelled_backlog_of_higher_priority_does_not_delay_live_task(store, harness):
-    await LimitStore(store).acquire(permit("a", lease_s=600))
-    for number in range(PRUNE + 10):
-        await LimitStore(store).acquire(permit(f"1 0:{number}", level=HIGH))
-    harness.execute("ZADD", CANCELLED, *(part for number in range(PRUNE + 10) for part in (1e13, f"0:{number}")))
-    await LimitStore(store).release(permit("a"), 0.0)
-    assert await LimitStore(store).acquire(permit("2 0:live", level=LOW)) is None
-    assert await limit_backlogs(store) == ()
+async def test_backlog_of_concurrency_limit_is_estimated_from_run_times(first, store, harness):
+    await first.claim(entries=[entry(number) for number in range(12)])
+    assert (await limit_backlogs(store))[0].wait_s is None
+    await harness.advance(0.1)
+    await first.finish("0")
+    assert (await limit_backlogs(store))[0].wait_s > 0.99

@@ -151,13 +151,14 @@ async def test_task_holds_key_during_long_retry_delay():
         assert await index.submit(7) == first
 
 
-async def test_requeued_limited_task_renews_key():
+async def test_task_in_a_fair_queue_renews_key():
     export = Export(at_once=1)
     async with export.service.testing(skip_delays=False, drain_s=0.01) as fog:
         await export.start(fog)
         waiting = await export.task.submit(8)
-        await eventually(lambda: fog.store.keys(f"fog:status:{waiting.id}"), "the delivery of the task")
+        await eventually(lambda: fog.store.execute("EXISTS", "fog:limit:lists"), "the move of the task")
         fog.advance(QUEUED_S)
+        await anyio.sleep(1)
         await fog.stop()
         fog.advance(QUEUED_S)
         assert await export.task.submit(8) == waiting

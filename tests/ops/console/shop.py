@@ -37,7 +37,7 @@ async def export(month: str, ctx: Context = Context()) -> None:
     await anyio.sleep_forever()
 
 
-@shop.task(name="shop.remind", rate="1/h")
+@shop.task(name="shop.remind", rate="1/h", per="order")
 async def remind(order: str) -> None:
     """Remind a customer to pay for an order."""
 

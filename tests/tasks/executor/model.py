@@ -25,16 +25,13 @@ SLOT = Amount(1, 1024)
 SUCCESS = Succeeded(Raw(b"null"))
 TICK_S = 0.001
 """The resolution of timers."""
-AT_ONCE = 2
-"""The number of permits that all limited tasks share."""
 
 
 @dataclass(frozen=True)
 class Message:
     """A task. `verdict` is the result of its first preparation, or `None` if it needs no preparation.
 
-    A task whose verdict is "await permit" starts only with a permit. For a flow step, `flow` identifies its chain, and
-    `remaining` is the number of steps that follow this one.
+    For a flow step, `flow` identifies its chain, and `remaining` is the number of steps that follow this one.
     """
 
     id: int
@@ -119,14 +116,7 @@ class Cluster:
         self.prepared.add(message)
         if message.flow in self.cancelled_flows:
             return Cancelled()
-        if message.verdict == "await permit":
-            return "start" if self.permits_in_use < AT_ONCE else "await permit"
         return message.verdict if is_first else "start"
-
-    @property
-    def permits_in_use(self):
-        started = (task for worker in self.workers for task in worker.state.tasks if task.stage in STARTED)
-        return sum(task.delivery.message.verdict == "await permit" for task in started)
 
     def close(self, channel):
         """Close a channel and requeue its unsettled messages."""

@@ -49,7 +49,7 @@ async def test_delivery_with_excessive_time_limit_is_rejected():
 @pytest.mark.asyncio
 @pytest.mark.virtual_time
 async def test_long_task_runs_with_default_settings():
-    polls = ("executor_tick_s", "status_s", "cancel_poll_s", "result_poll_s", "loss_poll_s", "limit_renew_s")
+    polls = ("executor_tick_s", "status_s", "cancel_poll_s", "result_poll_s", "loss_poll_s", "limit_poll_s")
     async with fog(timings=Timings(**dict.fromkeys(polls, 600.0)), roles=("tier-executor",)) as system:
         handle = await system.submit(tasks.doze.options(time_limit=86_400), "long", 2100)
         assert await handle.result(3000) == "long"

@@ -192,19 +192,3 @@ def test_tasks_suspected_of_crashes_do_not_run_together_on_shared_capacity():
     for state, _ in started * 2:
         state.step(1)
     assert sorted(task.stage for _, task in started) == ["isolated", "preparing"]
-
-
-def test_tasks_that_wait_for_a_permit_do_not_each_keep_a_channel_open(monkeypatch):
-    monkeypatch.setattr("fogactors.tasks.executor.state.MAX_IDLE_CHANNELS", 5)
-    monkeypatch.setattr("tests.tasks.executor.model.AT_ONCE", 0)
-    cluster = Cluster()
-    worker = cluster.add_worker()
-    for _ in range(40):
-        cluster.publish(verdict="await permit")
-        cluster.publish(amount=SIZE, count=2)  # The worker cancels its consumers to return the second task.
-        cluster.run(3)
-        worker.state.regroup_limited(cluster.now)
-        worker.wake()
-    cluster.run(1)
-    assert [task.stage for task in worker.state.tasks] == ["limited"] * 40
-    assert sum(channel.is_open and not channel.is_consuming for channel in cluster.channels) <= 5

@@ -14,7 +14,7 @@ from fogactors.tasks.executor.sources import MAX_RETRY_S
 from fogactors.tasks.executor.state import MAX_HOLD_S, ORPHAN_S, STARTED, TRANSITIONS
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.messages import PRIORITIES
-from tests.tasks.executor.model import AT_ONCE, SIZE, SLOT, SUCCESS, Cluster, Message
+from tests.tasks.executor.model import SIZE, SLOT, SUCCESS, Cluster, Message
 
 AMOUNTS = (SLOT, Amount(0.3, 100), Amount(3, 512), Amount(0.1, 3000), SIZE)
 BLOCKS = ("paused", "draining")
@@ -81,8 +81,8 @@ class Workers(RuleBasedStateMachine):
         queue=PRIORITIES,
         amount=AMOUNTS,
         run_s=[0.002, 0.3, 2.0],
-        # A redelivery is prepared and then starts. A limited task needs a permit, and a suspect runs alone.
-        verdict=[None, None, None, "start", "await permit", "isolate"],
+        # A redelivery is prepared and then starts. A suspect runs alone.
+        verdict=[None, None, None, "start", "download", "isolate"],
         count=[1, 2, 6],
         deliver=BOOL,
     )
@@ -91,7 +91,7 @@ class Workers(RuleBasedStateMachine):
         if deliver:
             self.cluster.run(0)
 
-    @event(queue=PRIORITIES, amount=AMOUNTS, run_s=[0.002, 0.3], verdict=["start", "await permit"], remaining=[1, 3])
+    @event(queue=PRIORITIES, amount=AMOUNTS, run_s=[0.002, 0.3], verdict=["start", "download"], remaining=[1, 3])
     def start_flow(self, queue, amount, run_s, verdict, remaining):
         flow = len(self.cluster.messages)
         self.cluster.publish_step(Message(0, queue, amount, run_s, verdict, flow, remaining))
@@ -141,8 +141,8 @@ class Workers(RuleBasedStateMachine):
                 worker.wake()
 
     @event(at=INDEX)
-    def free_permit(self, at):
-        for worker, task in pick(self.tasks("limited"), at):
+    def finish_download(self, at):
+        for worker, task in pick(self.tasks("downloading"), at):
             worker.state.wake(task, self.cluster.now)
             worker.wake()
 
@@ -215,7 +215,6 @@ class Workers(RuleBasedStateMachine):
     @invariant()
     def check(self):
         self.capacity_is_never_exceeded()
-        assert self.cluster.permits_in_use <= AT_ONCE
         self.running_suspect_is_alone()
         self.no_attempt_runs_twice_in_one_worker()
         self.no_task_is_lost()
@@ -308,15 +307,15 @@ class Workers(RuleBasedStateMachine):
                 any(cluster.queues.values()) or cluster.delayed or any(each.unacked for each in cluster.channels)
             )
 
-        def can_grant_permit():
-            return self.tasks("limited") and cluster.permits_in_use < AT_ONCE
+        def is_downloading():
+            return self.tasks("downloading")
 
         deadline = cluster.now + 30 + 3 * sum((each.run_s + 1) * (each.remaining + 1) for each in cluster.messages)
         while not is_finished() or self.running():
             assert cluster.now < deadline, "a task is stuck"
-            cluster.run(deadline - cluster.now, lambda: can_grant_permit() or (is_finished() and not self.running()))
-            while can_grant_permit():
-                self.free_permit(0)
+            cluster.run(deadline - cluster.now, lambda: is_downloading() or (is_finished() and not self.running()))
+            while is_downloading():
+                self.finish_download(0)
             self.capacity_is_never_exceeded()
         assert cluster.results == set(cluster.messages)
         finished = {each.flow for each in cluster.results if not each.remaining}

@@ -71,7 +71,8 @@ local function take_work(flow, id, window_size, lease_ms, turn_queue, turn_steps
   end
   local has_more = sort_ready(flow, 0, RANGE - 1)
   has_more = sort_ready(flow, DEFERRED, DEFERRED + now) or has_more or is_page_full()
-  local most = UNFINISHED_WINDOWS * window_size * (tonumber(redis.call('HGET', flow, 'queues')) or 0)
+  local counts = redis.call('HMGET', flow, 'queues', 'stored')
+  local most = UNFINISHED_WINDOWS * window_size * (tonumber(counts[1]) or 0) + math.max(0, tonumber(counts[2]) or 0)
   for queue, low, high in ready_queues(flow) do
     local room = most - redis.call('ZCARD', taken)
     if queue == '' then

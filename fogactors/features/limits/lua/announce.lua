@@ -1,27 +1,89 @@
--- Stores a worker's rules, unless a worker that started later has announced other rules. `rules` has the name,
--- `at_once` and the interval of each task. Returns the number of tasks that have a limit or a backlog.
+-- Applies a worker's rules, unless a worker that started later has announced others, and performs maintenance for its
+-- service. Returns the fields of `Overview`.
 
---- @include limits/_list
---- @import fogactors.features.limits.store: NAMES
---- @args channel, owner, uptime:number, ttl:number, rules:list
+--- @include limits/_write
+--- @import fogactors.features.limits.store: BATCH, CHANNEL, IDLE, LIMITS, OWNERS, SIZES, SWEEPS, SWEEP_TIMEOUT_S
+--- @args service, owner, uptime_s:number, ttl_s:number, changed_at:number, rules:json
 
-checked('ZREMRANGEBYSCORE', NAMES, '-inf', now)
-local since, count = now - uptime, 0
-for i = 1, #rules, 3 do
-  local name, at_once, interval = rules[i], tonumber(rules[i + 1]), tonumber(rules[i + 2])
-  select_limit(name)
-  if at_once > 0 or interval > 0 or checked('ZRANGE', tickets, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1] then
-    count = count + 1
-    local old = checked('HMGET', rule, 'owner', 'since', 'until', 'at_once', 'interval')
-    if old[1] == owner or since >= (tonumber(old[2]) or 0) or now >= (tonumber(old[3]) or 0) then
-      checked('HSET', rule, 'owner', owner, 'since', since, 'until', now + ttl, 'at_once', at_once,
-        'interval', interval)
-      redis.call('PEXPIRE', rule, KEEP_LIST * 1000)
-      if old[4] and (tonumber(old[4]) ~= at_once or tonumber(old[5]) ~= interval) then
-        checked('HSET', rule, 'changed', now)
-        redis.call('PUBLISH', channel, '{"subject":' .. quoted(name) .. '}')
+local since, prefix = now - uptime_s, service .. ' '
+
+local function apply(name, rule, is_unowned)
+  local limit = load_limit(name)
+  for field, value in pairs(rule) do
+    if limit[field] ~= value and next(limit.queues) then limit.cursor = '0' end
+    limit[field] = value
+  end
+  limit.is_unowned = is_unowned
+end
+
+-- Applies a changed rule to the next page of the waiting keys.
+local function reschedule(name, limit)
+  local page = call('ZSCAN', SIZES, limit.cursor, 'COUNT', BATCH)
+  for i = 1, #page[2], 2 do
+    local key = page[2][i]
+    if limit_name_of(key) == name then
+      replace_oldest(key)
+      schedule(key)
+    end
+  end
+  limit.cursor = page[1] ~= '0' and page[1] or nil
+end
+
+-- Starts a sweep on request, after the longest interval, or if the backups have mostly finished tasks.
+local function start_sweep(names)
+  local sweep = load(SWEEPS, service, 'latest') or {earliest = 0, latest = 0, changed_at = 0}
+  local finished, waiting = 0, 0
+  for name in pairs(names) do
+    finished = finished + (limits[name].finished or 0)
+    for _, count in pairs(limits[name].queues) do waiting = waiting + count end
+  end
+  local is_wanted = changed_at > sweep.changed_at or finished > waiting / 2 or (next(names) and now >= sweep.latest)
+  if now < sweep.earliest or not is_wanted then return false end
+
+  for name in pairs(names) do limits[name].finished = nil end
+  local timeout = now + SWEEP_TIMEOUT_S
+  store(SWEEPS, service, {earliest = timeout, latest = timeout, changed_at = math.max(changed_at, sweep.changed_at)})
+  return true
+end
+
+return run(function()
+  local stored = {}
+  for _, name in ipairs(call('HKEYS', LIMITS)) do
+    if string.sub(name, 1, #prefix) == prefix then stored[name] = true end
+  end
+  for name, rule in pairs(rules) do
+    if stored[name] or rule.is_limited then
+      rule.is_limited = nil
+      stored[name] = true
+      local old = load(OWNERS, name, 'since') or {since = 0, at = 0, expires = 0}
+      if old.at > now then load_limit(name).cursor = '0' end -- The store's clock was set back.
+      if old.owner == owner or since >= old.since or now >= old.expires or old.at > now then
+        call('HSET', OWNERS, name, encode({owner = owner, since = since, at = now, expires = now + ttl_s}))
+        apply(name, rule)
       end
     end
   end
-end
-return count
+
+  local queues, has_tasks, has_more = {}, false, false
+  for name in pairs(stored) do
+    if not rules[name] and now >= (load(OWNERS, name, 'since') or {expires = 0}).expires then
+      apply(name, {at_once = 0, interval = 0, keep_latest = 0}, true) -- No running worker defines this limit.
+    end
+    local limit = load_limit(name)
+    if limit.cursor then reschedule(name, limit) end
+    for queue in pairs(limit.queues) do queues[#queues + 1] = queue end
+    has_tasks = has_tasks or limit.bytes > 0
+    has_more = has_more or limit.cursor
+  end
+
+  local idle = call('ZRANGE', IDLE, '-inf', now, 'BYSCORE', 'LIMIT', 0, BATCH)
+  for _, key in ipairs(idle) do
+    call('ZREM', IDLE, key)
+    load_key(key) -- `save` deletes the state if it is no longer needed.
+  end
+
+  local must_sweep = ttl_s > 0 and start_sweep(stored)
+  if ttl_s == 0 then call('PUBLISH', CHANNEL .. service, '{}') end
+  save()
+  return {has_tasks and 1 or 0, (has_more or #idle == BATCH) and 1 or 0, must_sweep and 1 or 0, queues}
+end)

@@ -1,0 +1,159 @@
+"""Announce a worker's limits, and watch the fair queues of its service."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import anyio
+from anyio.abc import TaskGroup
+
+from fogactors.errors import BusError, StoreError
+from fogactors.features.limits.backups import Backups
+from fogactors.features.limits.claims import Claimer
+from fogactors.features.limits.store import (
+    CHANNEL,
+    CLAIMS,
+    DISMISSED,
+    READY,
+    SWEEP_TIMEOUT_S,
+    Entry,
+    LimitStore,
+    Overview,
+    Rule,
+    ScheduleDue,
+)
+from fogactors.store.breaker import within
+from fogactors.tasks.executor.hooks import ExecutorContext
+from fogactors.tasks.limit import Limit
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import jittered, random_hex
+from fogactors.wire.ids import node_of
+
+OWNER_MARGIN_S: Final = 20.0
+"""How long a worker's rules take precedence after its next announcement was due, in seconds."""
+UNLIMITED_BACKOFF: Final = 6
+"""The factor by which a worker without limits polls less often. It must find the tasks that other versions left."""
+
+
+def rule_of(limit: Limit) -> Rule:
+    return Rule(limit.at_once, limit.interval_s, limit.keep_latest)
+
+
+class Announcer:
+    """The background work of one executor. Each announcement is also a poll, in case a notification was lost."""
+
+    def __init__(self, executor: ExecutorContext, claimer: Claimer, backups: Backups) -> None:
+        self._executor = executor
+        self._timings = executor.config.timings
+        self._service = executor.config.scope
+        self._store = LimitStore(executor.store)
+        self._claimer = claimer
+        self._backups = backups
+        self._owner = random_hex(16)
+        self._deployed_at = loop_time()
+        self._rules: dict[str, Rule | None] = {}
+        self._is_needed = anyio.Event()
+        """Set once the service is known to use fair queues."""
+        self._is_due = anyio.Event()
+        self._is_sweeping = False
+        self._changed_at = 0.0
+
+    def request_sweep(self) -> None:
+        """Have the backups swept soon, if the service has any."""
+        if self._is_needed.is_set():
+            self._changed_at = max(self._changed_at, self._executor.store.clock.now().timestamp())
+
+    def check(self, limit: Limit) -> None:
+        """Announce a limit if it is new, because its module was loaded or reloaded."""
+        if self._rules.get(f"{self._service} {limit.name}") != rule_of(limit):
+            self._is_due.set()
+
+    async def run(self) -> None:
+        """Announce the limits and follow the notifications, until cancelled."""
+        async with anyio.create_task_group() as loops:
+            loops.start_soon(self._announce_periodically, loops)
+            await self._is_needed.wait()
+            loops.start_soon(self._backups.declaration.keep, self._timings)
+            await self._executor.store.subscribe(
+                CHANNEL + self._service,
+                ScheduleDue,
+                self._on_notification,
+                retry_s=self._timings.retry_s,
+                on_subscribed=lambda: self._is_due.set(),
+            )
+
+    async def retract(self) -> None:
+        """Let the other workers apply their rules, which they also do when this announcement expires."""
+        if self._is_needed.is_set():
+            with suppress(StoreError):
+                await self._announce(0.0)
+
+    def _on_notification(self, notification: ScheduleDue) -> None:
+        if notification.schedule:
+            self._claimer.expect(notification.schedule, notification.wait_s)
+        else:
+            self._is_due.set()
+
+    async def _announce_periodically(self, loops: TaskGroup) -> None:
+        while True:
+            self._is_due = anyio.Event()
+            self._read_rules()
+            # A worker must learn of a permit before it expires.
+            interval_s = self._timings.idle_s(min(self._timings.limit_poll_s, self._executor.config.limit_lease_s))
+            try:
+                self._act_on(await self._announce(interval_s + OWNER_MARGIN_S), loops)
+            except StoreError:
+                interval_s = jittered(self._timings.retry_s) if self._is_needed.is_set() else interval_s
+            if not self._is_needed.is_set():
+                interval_s *= UNLIMITED_BACKOFF
+            with anyio.move_on_after(interval_s):
+                await self._is_due.wait()
+
+    def _read_rules(self) -> None:
+        definitions = self._executor.registry.definitions()
+        rules: dict[str, Rule | None] = {f"{self._service} {task.name}": None for task in definitions if not task.limit}
+        for definition in definitions:
+            if definition.limit is not None:
+                rules[f"{self._service} {definition.limit.name}"] = rule_of(definition.limit)
+                self._is_needed.set()
+        if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.
+            self._deployed_at = loop_time()
+        self._rules = rules
+
+    async def _announce(self, ttl_s: float) -> Overview:
+        uptime_s = loop_time() - self._deployed_at
+        loss = self._executor.store.loss.latest
+        if loss is not None:
+            self._changed_at = max(self._changed_at, loss.detected.timestamp())
+        request = self._store.announce(self._service, self._owner, uptime_s, self._rules, ttl_s, self._changed_at)
+        return await within(self._claimer.timeout_s, request)
+
+    def _act_on(self, overview: Overview, loops: TaskGroup) -> None:
+        if overview.has_more:
+            self._is_due.set()
+        if overview.has_tasks:
+            self._is_needed.set()
+            self._claimer.expect(CLAIMS)
+        for queue in overview.queues:
+            self._claimer.expect(READY + queue)
+            self._claimer.expect(DISMISSED + queue)
+
+        if overview.must_sweep and not self._is_sweeping:
+            self._is_sweeping = True
+            loops.start_soon(self._sweep)
+
+    async def _sweep(self) -> None:
+        with suppress(BusError, StoreError):  # The sweep is repeated after `SWEEP_TIMEOUT_S`.
+            with anyio.move_on_after(SWEEP_TIMEOUT_S):
+                await self._executor.bus.wait_open()
+            if self._is_needed.is_set():
+                await self._backups.declare()
+            await self._backups.sweep(self._dismiss_if_cancelled)
+        self._is_sweeping = False
+
+    def _dismiss_if_cancelled(self, entry: Entry) -> None:
+        """Remove a step of a cancelled flow."""
+        node = node_of(entry.id)
+        if node is not None and self._executor.is_cancelled(node[0]):
+            self._claimer.dismiss(entry.id)

@@ -1,0 +1,65 @@
+-- Functions that add tasks to the fair queues, within the memory budget.
+
+--- @include budget/_fixed_share
+--- @include limits/_write
+--- @import fogactors.features.limits.store: BACKUPS, BODIES, MAX_OVERFLOW_DELAY_S, SHARE, TASKS, TASK_BYTES
+--- @import fogactors.features.limits.store: TOGETHER_S, USAGE
+
+local spare_bytes
+
+-- Returns whether the budget allows another task. The largest keys and limits reach their thresholds first.
+local function has_room(state, limit, size)
+  spare_bytes = spare_bytes or rest_of_share(SHARE, tonumber(call('HGET', USAGE, 'bytes')) or 0)
+  local spare = spare_bytes - added_bytes
+  local can_start = state.waiting == 0 and not is_full(state, limit) and next_after(state.turn, limit.interval) <= now
+  if can_start and limit.interval < 1 and not next(limit.queues) then return true end -- The task leaves nothing behind.
+  return state.waiting * size < spare and limit.bytes < (can_start and 8 or 2) * spare
+end
+
+-- Returns a position at the back of a key's lists. Several workers move a burst in parallel, so the tasks that arrive
+-- together are sorted by the time at which they became due.
+local function next_position(state, task)
+  if now - (state.added_at or 0) > TOGETHER_S then state.floor = state.position end
+  state.added_at = now
+  if task.due and task.due > state.floor then return task.due end
+  return math.max(state.position + 1, math.floor(now * 1e6))
+end
+
+-- Adds an `Entry`, unless it is already stored. Returns its position, or 0 if the task must stay in the broker.
+local function add(task, body)
+  local stored = load(TASKS, task.id, 'key')
+  if stored then return stored.digest == task.digest and stored.position or 0 end
+
+  local limit = load_limit(limit_name_of(task.key))
+  if limit.is_unowned then
+    for name, value in pairs(task.rule or {}) do limit[name] = value end
+    limit.is_unowned = nil
+  end
+  local state = load_key(task.key)
+  task.size = #body + TASK_BYTES
+  if not has_room(state, limit, task.size) then
+    limit.overflows_until = now + MAX_OVERFLOW_DELAY_S
+    return 0
+  end
+
+  task.position = task.position or next_position(state, task)
+  state.position = math.max(state.position, task.position)
+  state.label = task.label
+  task.label = nil
+  task.rule = nil
+  task.expires = task.expires_s and now + task.expires_s
+  watch(task)
+  store(TASKS, task.id, task)
+  call('HSET', BODIES, task.id, body)
+  update_list('ZADD', task)
+  add_bytes(limit, task.size)
+  on_stored(task.id, 1)
+  return task.position
+end
+
+-- Records that the store knows the tasks of a new backup, and returns the backup's ID.
+local function add_backup(service, suffix)
+  local id = string.format('%s %016.0f %s', service, now * 1e6, suffix)
+  call('ZADD', BACKUPS, 0, id)
+  return id
+end

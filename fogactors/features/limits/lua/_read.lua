@@ -1,0 +1,23 @@
+-- Functions that read the fair queues. `fogactors.features.limits.store` describes the keys.
+
+--- @import fogactors.features.limits.store: LISTS
+
+local time = redis.call('TIME')
+local now = time[1] + time[2] / 1e6
+
+local function limit_name_of(key) return string.match(key, '^(.*) ') end
+local function list_prefix(key, queue) return key .. '\n' .. queue .. '\n' end
+
+-- Returns the first task in one of a key's lists, or nil if the list is empty.
+local function head_of(key, queue, call)
+  local prefix = list_prefix(key, queue)
+  local member = call('ZRANGE', LISTS, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX', 'LIMIT', 0, 1)[1]
+  local level, position, id = string.match(member or '', '^(%d)(%d+) (.*)', #prefix + 1)
+  return id and {level = tonumber(level), position = tonumber(position), id = id}
+end
+
+-- Returns the time at which the rate allows a start, given the previous start. A changed rate counts from that start.
+local function next_after(previous, interval)
+  if not previous or interval == 0 then return 0 end
+  return previous + interval
+end

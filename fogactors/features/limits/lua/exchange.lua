@@ -1,0 +1,70 @@
+-- Carries out a `Request`: releases permits, adds tasks, and claims more. Returns the fields of `Reply`.
+
+--- @include limits/_add
+--- @include limits/_claim
+--- @import fogactors.features.limits.store: BATCH, CLAIMS, DISMISSED, LAST_CLAIMS, READY, TASKS
+--- @args request:json, bodies:list
+
+local last_key, is_due = LAST_CLAIMS .. request.holder, {}
+for _, name in ipairs(request.due) do is_due[name] = true end
+
+local function release_permits(last)
+  if last.number > request.received then -- The reply with these permits was lost.
+    for permit in pairs(last.permits) do release(permit) end
+  end
+  for _, each in ipairs(request.releases) do
+    if each.is_finished then finish(each.permit) end
+    if not each.is_kept then release(each.permit, each.has_started, each.has_failed, each.is_finished) end
+  end
+  if is_due[CLAIMS] then
+    for _, permit in ipairs(call('ZRANGE', CLAIMS, '-inf', now, 'BYSCORE', 'LIMIT', 0, BATCH)) do
+      release(permit, true, true)
+    end
+  end
+end
+
+local function claim_from(queue)
+  local dismissed, ready = DISMISSED .. queue, READY .. queue
+  if is_due[dismissed] or notifications[dismissed] then
+    for _, id in ipairs(call('ZRANGE', dismissed, '-inf', now, 'BYSCORE', 'LIMIT', 0, BATCH)) do
+      call('ZREM', dismissed, id)
+      local task = load(TASKS, id, 'key')
+      if task and task.queue == queue then
+        take(task, request)
+        schedule(task.key)
+      end
+    end
+  end
+  if request.slots[queue] > 0 and (is_due[ready] or notifications[ready]) then
+    claim(queue, request.slots[queue], request)
+  end
+end
+
+return run(function()
+  local is_json, last = pcall(cjson.decode, call('GET', last_key) or '')
+  if not is_json then last = {number = 0} end
+  if last.number > request.number then return {{}, '', {}, {}} end -- The holder no longer waits for this reply.
+  release_permits(last)
+
+  local positions = {}
+  for i, task in ipairs(request.entries) do positions[i] = add(task, bodies[i]) end
+  local backup_id = #positions > 0 and add_backup(request.service, request.holder .. '.' .. request.number) or ''
+  for _, id in ipairs(request.dismissals) do
+    local task = load(TASKS, id, 'key')
+    if task and not task.is_replaced and request.slots[task.queue] then take(task, request) end
+  end
+  for key in pairs(states) do
+    replace_oldest(key)
+    schedule(key)
+  end
+  for _, queue in ipairs(request.queues) do claim_from(queue) end
+
+  local permits = {}
+  for _, each in ipairs(claims) do permits[each[1]] = true end
+  call('SET', last_key, encode({number = request.number, permits = permits}), 'EX', math.ceil(request.lease_s))
+
+  local waits, rows = save(), {}
+  for name in pairs(is_due) do waits[name] = waits[name] or wait_for(name) end
+  for name, wait in pairs(waits) do rows[#rows + 1] = {name, wait} end
+  return {positions, backup_id, claims, rows}
+end)

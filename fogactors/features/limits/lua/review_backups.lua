@@ -1,0 +1,35 @@
+-- Compares backups with the store, and restores the tasks of the backups that the store does not know. `entries` and
+-- `backup_ids` have an item for each task. `bodies` has an empty string for a task that is not expected to be lost.
+--
+-- Returns the ID of a new backup, and one of the `Finding` values for each task.
+
+--- @include limits/_add
+--- @import fogactors.features.limits.store: BACKUPS, TASKS
+--- @args service, suffix, entries:json, backup_ids:list, bodies:list
+
+return run(function()
+  local ids, is_known, findings = {}, {}, {}
+  for i, task in ipairs(entries) do ids[i] = task.id end
+  local records = call('HMGET', TASKS, unpack(ids))
+
+  for i, task in ipairs(entries) do
+    local backup_id = backup_ids[i]
+    if is_known[backup_id] == nil then is_known[backup_id] = call('ZSCORE', BACKUPS, backup_id) ~= false end
+    if records[i] and string.find(records[i], task.digest, 1, true) then
+      findings[i] = 'unfinished'
+    elseif is_known[backup_id] then
+      findings[i] = 'finished'
+    elseif bodies[i] == '' then
+      findings[i] = 'lost'
+    else
+      task.is_redelivered = true
+      findings[i] = add(task, bodies[i]) > 0 and 'restored' or 'lost'
+    end
+  end
+  for key in pairs(states) do
+    replace_oldest(key)
+    schedule(key)
+  end
+  save()
+  return {add_backup(service, suffix), findings}
+end)
