@@ -7,27 +7,35 @@ confirmed it, so a crash between those two operations leaves the message in both
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
+from itertools import groupby
 from typing import TYPE_CHECKING, Final, Literal
 
 import anyio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fogactors.bus.base import Message
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
 from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FogError, QueueFull, TopologyMismatch
+from fogactors.features.limits.claims import claim_waiting
+from fogactors.features.limits.store import BATCH, LimitStore
 from fogactors.features.messaging.rpc_server import RPCServer
 from fogactors.features.messaging.session import Session
 from fogactors.ops.export import copy_plan
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.topology import topology_of
+from fogactors.store import Store
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.payloads.index import STATE
 from fogactors.util.clock import loop_time
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
+from fogactors.wire.work import is_backup_queue
 
 if TYPE_CHECKING:
     from fogactors.bus.admin import BrokerAdmin
@@ -132,7 +140,12 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
                     copied = await _copy_store(store, step.store)
                 return replace(copied, payload_bytes=int(store.execute("HGET", STATE, "disk") or 0))
             case "queues":
-                return await _move_queues(broker, target, deadline)
+                limited = await _move_limited_tasks(local_store(store), target, deadline)
+                if limited.left:  # These tasks are older than those in the broker, so they go first.
+                    return limited
+                progress = await _move_queues(broker, target, deadline)
+                counts = Counter(limited.counts) + Counter(progress.counts)
+                return replace(progress, counts=dict(counts), held=limited.held + progress.held)
             case "letters":
                 return await _move(broker, target, DLQ_STREAM, deadline, step.after or 0)
 
@@ -153,11 +166,34 @@ async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) ->
 
 
 def _is_moved(queue: str) -> bool:
-    """Return whether to migrate a queue. Calls and metrics are transient, and cancellations move with the store."""
+    """Return whether to migrate a queue. Calls and metrics are transient, and cancellations move with the store.
+
+    Limited tasks are moved from the store, so their backups are not needed.
+    """
+    if is_backup_queue(queue):
+        return False
     return queue != CANCELLATIONS and not queue.startswith((RPC_PREFIX, "metrics."))
 
 
 # -- Messages
+
+
+async def _move_limited_tasks(source: Store, target: BrokerAdmin, deadline: float) -> MigrationProgress:
+    """Move the tasks that wait in fair queues to their queues on the target broker, in order."""
+    entries = [entry async for entry in LimitStore(source).entries() if not entry.is_replaced]
+    entries.sort(key=lambda entry: entry.position or 0)
+    counts: Counter[str] = Counter()
+    for start in range(0, len(entries), BATCH):
+        if counts and loop_time() >= deadline:
+            return MigrationProgress(counts=dict(counts), left=len(entries) - start)
+        async with claim_waiting(source, entries[start : start + BATCH]) as claims:
+            for queue, batch in groupby(sorted(claims, key=lambda claim: claim.queue), lambda claim: claim.queue):
+                async with target.forwarding_to(queue) as forward:
+                    for claim in batch:
+                        await forward(queue, Message(claim.body, type="task", content_type=claim.content_type))
+                        await claim.ack()
+                        counts[queue] += 1
+    return MigrationProgress(counts=dict(counts), held=len(entries) - counts.total())
 
 
 async def _move_queues(broker: MemoryBroker, target: BrokerAdmin, deadline: float) -> MigrationProgress:

@@ -39,6 +39,7 @@ from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
+from tests.features.limits.holder import Holder, entry
 from tests.features.schedules.test_store import stored
 from tests.support.errors import Mentions, raises
 from tests.support.fog import Fog, Services, connected, open_store
@@ -99,6 +100,19 @@ async def test_messages_move_once_and_in_order(services):
         assert (moved.counts, moved.left, moved.held) == ({QUEUE: 1200}, 0, 0)
         assert up.broker.depths()[QUEUE].ready == 0
     assert await read(services, QUEUE, 1200) == [str(number) for number in range(1200)]
+
+
+async def test_waiting_limited_tasks_move_in_order_and_running_ones_stay(services):
+    await clear(services, QUEUE)
+    async with running(services) as up:
+        holder = Holder(up.store_client, queues=(QUEUE,))
+        for number in range(4):
+            await holder.add(entry(number, queue=QUEUE), body=str(number).encode())
+        await holder.claim()
+        moved = await up.move("queues")
+        assert (moved.counts, moved.left, moved.held) == ({QUEUE: 3}, 0, 1)
+        assert await holder.finish("0") == []
+    assert await read(services, QUEUE, 3) == ["1", "2", "3"]
 
 
 async def test_migration_is_blocked_while_flow_is_running(services):

@@ -56,6 +56,7 @@ from fogactors.wire.ids import FLOW, scoped
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.operations import Parcel
 from fogactors.wire.topology import WORK_PREFIX
+from fogactors.wire.work import is_backup_queue
 
 SCAN_S: Final = 0.02
 """The minimum interval between scans of the queues, in seconds. A free worker receives a task before the scan."""
@@ -259,7 +260,8 @@ class Offloader:
         self._explain(task, f"kept at the site, because {reason}", worker="")
 
     def _observe(self, queue: MemoryQueue) -> None:
-        if queue.name.startswith(WORK_PREFIX) and not self._backlog.is_forwarded(queue.name):
+        has_tasks = queue.name.startswith(WORK_PREFIX) and not is_backup_queue(queue.name)
+        if has_tasks and not self._backlog.is_forwarded(queue.name):
             queue.observer = self
 
     def _queues(self) -> list[MemoryQueue]:

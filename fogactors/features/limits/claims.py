@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import anyio
 from msgspec.structs import replace
@@ -128,7 +128,8 @@ async def claim_waiting(store: Store, entries: Sequence[Entry]) -> AsyncGenerato
     slots = dict.fromkeys((entry.queue for entry in entries), 0)
     request = partial(Request, service="", holder=random_hex(8), lease_s=LEASE_S)
     dismissals = [entry.id for entry in entries]
-    reply = await LimitStore(store).exchange(request(number=1, received=0, dismissals=dismissals, slots=slots))
+    first = request(number=1, received=0, dismissals=dismissals, slots=slots, due=[CLAIMS])
+    reply = await LimitStore(store).exchange(first)
     claims = [Claim(grant, 0.0, lambda _: None) for grant in reply.grants]
     try:
         yield claims
@@ -266,8 +267,19 @@ class Claimer:
 
     def _wake(self) -> None:
         self._changed.set()
-        if self._exchanging is None:  # This is not one of the executor's jobs, because a thread can outlive those.
-            self._exchanging = self._loop.create_task(self._exchange_until_closed(), context=Context())
+        if self._exchanging is None:
+            self._exchanging = self._start(self._exchange_until_closed())
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that can outlive the executor's jobs. Like a job, it restarts the executor if it fails."""
+
+        def report(task: asyncio.Task[None]) -> None:
+            if not task.cancelled():
+                self._executor.jobs.call_soon(task.result)
+
+        task = self._loop.create_task(work, context=Context())
+        task.add_done_callback(report)
+        return task
 
     def _report(self, claim: Claim) -> None:
         """Queue the release of a claim that has been settled."""
@@ -371,7 +383,7 @@ class Claimer:
             self._claims[grant.permit] = claim
             self._deliver(claim)
         if self._claims and (self._renewing is None or self._renewing.done()):
-            self._renewing = self._loop.create_task(self._renew_while_needed(), context=Context())
+            self._renewing = self._start(self._renew_while_needed())
 
     def _deliver(self, claim: Claim) -> None:
         queue = self._queues[claim.queue]

@@ -205,7 +205,8 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
 def test_counters_start_at_zero_before_first_event(reports, scrape):
     """Prometheus's `increase()` ignores the first value of a series, so an alert would miss the first event."""
     limits = (LimitBacklog(service="shop", task="mail", waiting=0, keep_latest=1),)
-    first = msgspec.structs.replace(Totals(["light"]).next(), id=7, incarnation="a", limits=limits)
+    first = msgspec.structs.replace(Totals(["light"]).next(), id=7, incarnation="a")
+    first = msgspec.structs.replace(first, store_memory=FULL.process.store_memory, limits=limits)
     new = msgspec.structs.replace(FULL, process=first)
     assert reports.take(new) == "accepted"
     before = scrape()[0]
