@@ -63,7 +63,7 @@ def limit_text(backlog: LimitBacklog) -> str:
         parts.append(_rate_text(backlog.interval_s))
     if backlog.keep_latest:
         parts.append(f"latest {backlog.keep_latest}")
-    return ", ".join(parts) or "none"
+    return ", ".join(parts) or "turns only"
 
 
 def _rate_text(interval_s: float) -> str:

@@ -220,16 +220,20 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         limits = [backlog for backlog in limits if any(_matches(queue, names) for queue in backlog.queues)]
         delayed = 0
     redactor = Redactor(settings.console.hide)
-    shown = tuple(_redacted(backlog, redactor) for backlog in limits if backlog.waiting)
+    stopped = {queue.name for queue in queues if queue.is_paused or queue.is_unserved}
+    shown = tuple(_to_show(backlog, redactor, stopped) for backlog in limits if backlog.waiting)
     return replace(report, queues=queues, delayed=delayed, limits=shown)
 
 
-def _redacted(backlog: LimitBacklog, redactor: Redactor) -> LimitBacklog:
-    """Hide the values of the keys that match `[console] hide`. Any task may have added a key to a shared limit."""
+def _to_show(backlog: LimitBacklog, redactor: Redactor, stopped: set[str]) -> LimitBacklog:
+    """Remove the estimates if one of the backlog's queues is stopped, and the values that match `[console] hide`."""
     keys = list(backlog.keys)
+    if not stopped.isdisjoint(backlog.queues):
+        backlog = replace(backlog, wait_s=None)
+        keys = [replace(key, wait_s=None) for key in keys]
     for index, key in enumerate(keys):
         per = key.key.partition("=")[0]
-        if any(redactor.hides("", name) for name in per.split(".")):
+        if any(redactor.hides("", name) for name in per.split(".")):  # Any task may use a shared limit.
             keys[index] = replace(key, key=f"{per}=(hidden)")
     return replace(backlog, keys=tuple(keys))
 

@@ -27,7 +27,9 @@ RELEASE = "exists lpop smembers srem unlink"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator site-gateway"
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
-FAIR_QUEUES = "get hdel hget hincrby hkeys hmget hset publish set subscribe unlink zadd zrange zrem zscan zscore"
+FAIR_QUEUES = (
+    "get hdel hget hincrby hkeys hlen hmget hset publish set subscribe unlink zadd zcard zrange zrem zscan zscore"
+)
 SENDERS = "task-submitter operator site-gateway"
 READERS = "task-submitter task-worker operator"
 COUNTERS = "operator dlq-reaper"

@@ -177,5 +177,7 @@ def error_of(result: TaskResult) -> ErrorInfo | None:
     step = " ".join(filter(None, ("step", result.name, result.task_id)))
     if result.state == "succeeded":
         return ErrorInfo(type="TaskResultError", message=f"the value of {step} could not be stored: {result.note}")
+    if result.code == "replaced":
+        return ErrorInfo(type="TaskReplaced", message=f"{step} was replaced by a newer task (keep_latest)")
     kind = "TaskCancelled" if result.state == "cancelled" else "TaskFailed"
     return result.error or ErrorInfo(type=kind, message=f"{step} finished with the state {result.state}")

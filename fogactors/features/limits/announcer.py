@@ -33,7 +33,7 @@ from fogactors.wire.ids import node_of
 OWNER_MARGIN_S: Final = 20.0
 """How long a worker's rules take precedence after its next announcement was due, in seconds."""
 UNLIMITED_BACKOFF: Final = 6
-"""The factor by which a worker without limits polls less often. It must find the tasks that other versions left."""
+"""The factor by which a worker without limits polls less often. It polls for tasks left by other versions."""
 
 
 def rule_of(limit: Limit) -> Rule:
@@ -60,7 +60,7 @@ class Announcer:
         self._changed_at = 0.0
 
     def request_sweep(self) -> None:
-        """Have the backups swept soon, if the service has any."""
+        """Request an early sweep of the backups, if the service has any."""
         if self._is_needed.is_set():
             self._changed_at = max(self._changed_at, self._executor.store.clock.now().timestamp())
 
@@ -80,6 +80,7 @@ class Announcer:
                 ScheduleDue,
                 self._on_notification,
                 retry_s=self._timings.retry_s,
+                on_lost=self._claimer.start_grace_period,
                 on_subscribed=lambda: self._is_due.set(),
             )
 
@@ -104,6 +105,7 @@ class Announcer:
             try:
                 self._act_on(await self._announce(interval_s + OWNER_MARGIN_S), loops)
             except StoreError:
+                self._claimer.start_grace_period()
                 interval_s = jittered(self._timings.retry_s) if self._is_needed.is_set() else interval_s
             if not self._is_needed.is_set():
                 interval_s *= UNLIMITED_BACKOFF
@@ -112,7 +114,7 @@ class Announcer:
 
     def _read_rules(self) -> None:
         definitions = self._executor.registry.definitions()
-        rules: dict[str, Rule | None] = {f"{self._service} {task.name}": None for task in definitions if not task.limit}
+        rules: dict[str, Rule | None] = {f"{self._service} {task.name}": None for task in definitions}
         for definition in definitions:
             if definition.limit is not None:
                 rules[f"{self._service} {definition.limit.name}"] = rule_of(definition.limit)

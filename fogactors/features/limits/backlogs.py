@@ -29,7 +29,7 @@ class LimitState(Struct, frozen=True):
         queues: The number of waiting tasks in each queue.
         replaced: The number of tasks that `keep_latest` has replaced.
         run_s: The moving average of the time for which a permit is held, if any task has finished.
-        overflows_until: The time until which some tasks may be in the broker, because the store had no room for them.
+        overflows_until: The time until which some tasks may be in the broker, because they did not fit in the store.
     """
 
     at_once: int

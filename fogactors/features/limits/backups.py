@@ -4,8 +4,8 @@ A worker acknowledges the tasks that it has moved only after it has published th
 message. Backups wait in a queue that has no consumer. Periodically, and as soon as the store has lost data,
 one worker *sweeps* the queue. It compares each backup with the store, and republishes the unfinished tasks.
 
-The script that adds a batch also adds its backup's ID to `fog:limit:backups`. If a task is missing from the store, it
-has therefore finished if that ID is known, and it was lost otherwise. This also detects a rollback to an older state.
+The script that adds a batch also adds its backup's ID to `fog:limit:backups`. A task that is missing from the store has
+therefore finished if the store has that ID, and was lost otherwise. This also detects a rollback to an older state.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PREFETCH: Final = 100
 TIMEOUT_S: Final = 10.0
 """The timeout for each store request and each delivery during a sweep, in seconds."""
 MARGIN_S: Final = 60.0
-"""How long before a sweep a backup's ID may have been issued, although the sweep did not receive it, in seconds."""
+"""The age in seconds up to which a backup's ID is kept when a sweep starts, since the sweep may miss that backup."""
 
 _log: Final = logging.getLogger("fogactors.tasks")
 
@@ -131,7 +131,7 @@ class Backups:
             await within(TIMEOUT_S, self._store.end_sweep(self._service, loop_time() - started + MARGIN_S, interval_s))
 
     async def _replace(self, deliveries: list[Delivery], on_unfinished: Callable[[Entry], None]) -> Counter[Finding]:
-        """Replace backups with as few as possible that have only the unfinished tasks."""
+        """Merge backups into as few new backups as possible, keeping only the unfinished tasks."""
         readable: list[Delivery] = []
         pending: list[tuple[str, SavedTask]] = []
         findings: Counter[Finding] = Counter()

@@ -50,7 +50,7 @@ MIN_WAIT_S: Final = 0.005
 RENEW_AFTER: Final = 0.2
 """The interval at which permits are renewed, as a fraction of their lease."""
 GRACE: Final = 0.5
-"""The fraction of a lease for which a worker leaves expired permits alone after an outage, so they can be renewed."""
+"""The fraction of a lease to wait after an outage before releasing expired permits, so that they can be renewed."""
 
 AddResult = Literal["added", "full", "unavailable"]
 """The result of adding a task. Unless it is `added`, the task must stay in the broker."""
@@ -124,7 +124,7 @@ class Claim:
 
 @asynccontextmanager
 async def claim_waiting(store: Store, entries: Sequence[Entry]) -> AsyncGenerator[list[Claim]]:
-    """Claim those of the tasks that are waiting, regardless of their limits. On exit, return the unsettled ones."""
+    """Claim the waiting tasks among `entries`, regardless of their limits. On exit, requeue the unsettled ones."""
     slots = dict.fromkeys((entry.queue for entry in entries), 0)
     request = partial(Request, service="", holder=random_hex(8), lease_s=LEASE_S)
     dismissals = [entry.id for entry in entries]
@@ -189,7 +189,7 @@ class Claimer:
         self._releases: list[Release] = []
         self._additions: list[_Addition] = []
         self._dismissals: list[str] = []
-        self._grace_until = -math.inf
+        self._grace_until = 0.0
         self._is_closed = False
         self._changed = asyncio.Event()
         self._replied = asyncio.Event()
@@ -197,6 +197,7 @@ class Claimer:
         self._renewing: asyncio.Task[None] | None = None
         self._is_waiting = False
         """Whether a request is in flight."""
+        self.start_grace_period()
 
     @property
     def timeout_s(self) -> float:
@@ -222,6 +223,10 @@ class Claimer:
         if due < self._due.get(schedule, math.inf):
             self._due[schedule] = due
             self._wake()
+
+    def start_grace_period(self) -> None:
+        """Delay the release of expired permits, because the store may have been unavailable to their holders."""
+        self._grace_until = self._loop.time() + GRACE * self._lease_s
 
     async def add(self, task: SavedTask) -> AddResult:
         """Add a task to its list, and back it up."""
@@ -371,7 +376,7 @@ class Claimer:
         self._additions.clear()
         self._replied.set()
         await anyio.sleep(jittered(self._executor.config.timings.retry_s))
-        self._grace_until = self._loop.time() + GRACE * self._lease_s
+        self.start_grace_period()
         for schedule in due:
             self.expect(schedule)
 
@@ -430,12 +435,20 @@ class Claimer:
                     lost = await within(timeout_s, self._store.renew(permits, self._lease_s))
                 except StoreError:
                     self.is_renewal_failing = True
-                    self._grace_until = self._loop.time() + GRACE * self._lease_s
+                    self.start_grace_period()
                     break
                 self.is_renewal_failing = False
-                for claim in filter(None, map(self._claims.get, permits)):
-                    claim.renewed_at = -math.inf if claim.grant.permit in lost else requested_at
-                    claim.on_renewed()
+                for permit in permits:
+                    self._on_renewed(permit, -math.inf if permit in lost else requested_at)
+
+    def _on_renewed(self, permit: str, renewed_at: float) -> None:
+        claim = self._claims.get(permit)
+        if claim is not None:
+            claim.renewed_at = renewed_at
+            claim.on_renewed()
+        else:  # The release may have overtaken the renewal, which would then have reissued the permit.
+            self._releases.append(Release(permit, has_started=True))
+            self._wake()
 
 
 def _resolve(additions: list[_Addition], result: AddResult) -> None:

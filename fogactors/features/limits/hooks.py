@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ from fogactors.errors import MessageTooLarge, PayloadLost, StoreError, TaskArgum
 from fogactors.features.limits.announcer import Announcer, rule_of
 from fogactors.features.limits.backups import Backups, SavedTask
 from fogactors.features.limits.claims import Claim, Claimer
-from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, Entry, LimitStore, position_at
+from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, TOGETHER_S, Entry, LimitStore
 from fogactors.store.breaker import within
 from fogactors.tasks.events import TaskEvent
 from fogactors.tasks.executor.admission import now_of, waited_s
@@ -44,7 +45,7 @@ STOP_AFTER: Final = 0.8
 KILL_AFTER: Final = 0.9
 """The fraction of a lease after which the fork server kills a task's process, in case this event loop is blocked."""
 OVERFLOW_BACKOFF: Final = 0.25
-"""The delay of a task that does not fit in the store, as a fraction of the time that it has already waited."""
+"""The longest delay of a task that does not fit in the store, as a fraction of the time that it has already waited."""
 DEADLINE_MARGIN_S: Final = 0.5
 """The delay between a task's deadline and its dismissal, so that the worker agrees that it has expired, in seconds."""
 REVIEW_S: Final = 6 * 3600.0
@@ -107,8 +108,8 @@ class LimitHooks(ExecutorHooks):
         task = held.task
         self._announcer.check(limit)
         # A scheduled run or a retry can be published twice. The second copy must not wait for its turn, because the
-        # first copy's result may expire in the meantime. The store cannot distinguish a claim from a start, so a task
-        # must not be claimed before its deadline is checked.
+        # first copy's result may expire in the meantime. The store cannot distinguish a claim from a start, so
+        # `crashes.claim` must not be called before the task's deadline is checked.
         may_have_twin = task.not_before is not None and (task.deadline is None or task.attempt > 1)
         if may_have_twin and not await self._executor.crashes.claim(held):
             return Duplicate()
@@ -125,8 +126,9 @@ class LimitHooks(ExecutorHooks):
         result = await self._claimer.add(SavedTask(entry, held.delivery.body))
         if result == "added":
             return Moved()
-        if result == "full":
-            return Postponed(min(MAX_OVERFLOW_DELAY_S, max(1.0, OVERFLOW_BACKOFF * waited_s(task, self._config.now()))))
+        if result == "full":  # The first delays are short, because an earlier copy may be about to leave the list.
+            delay_s = min(OVERFLOW_BACKOFF * waited_s(task, self._config.now()), (task.hops + 1) ** 3)
+            return Postponed(min(delay_s, MAX_OVERFLOW_DELAY_S))
         return Postponed(backoff_for_hops(task.hops))  # Another worker may be able to reach the store.
 
     async def _entry(self, held: HeldTask, limit: Limit) -> Entry:
@@ -157,14 +159,19 @@ class LimitHooks(ExecutorHooks):
             level=PRIORITIES.index(task.priority),
             priority=delivery.priority,
             content_type=delivery.content_type,
-            due=position_at(max(task.created, task.not_before or task.created)),
+            due=self._position(max(task.created, task.not_before or task.created)),
             # A retried or delayed task must not replace the tasks that were submitted after it.
-            position=position_at(task.created) if limit.keep_latest else None,
+            position=self._position(task.created) if limit.keep_latest else None,
             expires_s=expires_s,
             review_s=REVIEW_S if task.unique_until or FLOW in task.id else None,
             has_payloads=has_references(task.args) is not None,
             is_redelivered=delivery.redelivered,
         )
+
+    def _position(self, time: datetime) -> int:
+        """Convert a message's timestamp to a list position. The result is clamped, because the time may be wrong."""
+        latest = self._config.now().timestamp() + TOGETHER_S
+        return max(1, int(min(time.timestamp(), latest) * 1e6))
 
     def _key(self, limit: Limit, hashed: str) -> str:
         return f"{self._config.scope} {limit.name} {hashed}"
@@ -178,7 +185,7 @@ class LimitHooks(ExecutorHooks):
     # -- running
 
     async def _pace(self, held: HeldTask, key: str) -> Verdict | Outcome | None:
-        """Keep tasks from starting together because their downloads have finished at the same time."""
+        """Enforce the rate after a download, so that tasks whose downloads finish together do not start together."""
         try:
             wait_s = await within(self._claimer.timeout_s, LimitStore(self._executor.store).pace(key))
         except StoreError as error:

@@ -4,10 +4,13 @@ A *limit* is named `<service> <name>`, after its task or its `SharedLimit`. A *k
 is empty without `per`. A key has one list of waiting tasks for each broker queue. A worker *claims* a task from such a
 list, and holds a *permit* for it, which is a lease. If the permit expires, the task returns to its list.
 
-Each queue has two *schedules*, which are sorted sets that are scored by due time. The first has the keys that may be
-able to start a task. A served key goes to the back, so keys take turns. The second has the tasks that are *dismissed*,
-which means that a worker receives them without a permit, because they have expired, were replaced or need a review.
-Workers sleep until a schedule is due, so waiting is free. Rates use the generic cell rate algorithm (ITU-T I.371).
+Each queue has two *schedules*, which are sorted sets scored by due time. The first contains the keys that may be able
+to start a task. A served key moves to the back, so keys take turns. The second contains the *dismissed* tasks, which a
+worker receives regardless of their limit, but does not run. Such a task has expired, was replaced, or needs a *review*:
+a periodic check of its uniqueness key or its flow. Workers sleep until a schedule is due, so waiting adds no load.
+
+A limit's *rule* is its `at_once`, rate and `keep_latest`. Workers *announce* their rules, and the worker whose rule is
+in effect is the limit's *owner*. Rates use the generic cell rate algorithm (ITU-T I.371).
 
 **Memory.** All limits share `SHARE` of the memory. A key or a limit may grow only while it is small compared to the
 unused part of that share, so it cannot starve the others. Its other tasks overflow to the broker's delay queues.
@@ -32,7 +35,6 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, json, structs
@@ -60,7 +62,7 @@ MAX_OVERFLOW_DELAY_S: Final = 256.0
 RESERVED_S: Final = 2.0
 """How long a key's last free permit is reserved for its next task if another queue's worker asks first, in seconds."""
 TOGETHER_S: Final = 1.0
-"""The longest pause between tasks that count as entering a list together, in seconds."""
+"""The maximum time between two additions to a list that count as part of the same burst, in seconds."""
 CATCH_UP_S: Final = 0.25
 """How late a rate-limited task may start without delaying the next task, in seconds.
 
@@ -68,6 +70,8 @@ Without this tolerance, latency would push the actual rate below the configured 
 """
 SMOOTHING: Final = 0.1
 """The weight of the latest run in the moving average of a limit's run time."""
+UNOWNED_S: Final = 300.0
+"""The time in seconds for which a limit still applies to its waiting tasks after its last worker has stopped."""
 MIN_SWEEP_S: Final = 30.0
 MAX_SWEEP_S: Final = 600.0
 """The range of the interval between sweeps of the backups, in seconds. It is long while few tasks finish."""
@@ -93,11 +97,11 @@ CHANNEL: Final = "fog:limit:due:"
 
 LIMIT_GRANTS: Final[RedisGrants] = {
     (*EXECUTORS, "operator"): (
-        "~fog:limit:* +get +hget +hkeys +hmget +zrange +zscan +zscore",
+        "~fog:limit:* +get +hget +hkeys +hlen +hmget +zcard +zrange +zscan +zscore",
         "~fog:limit:* +hdel +hincrby +hset +set +unlink +zadd +zrem",
         "&fog:limit:* +publish +subscribe",
     ),
-    EXECUTORS: ("~fog:limit:statuses +pexpire +zcard +zremrangebyscore",),
+    EXECUTORS: ("~fog:limit:statuses +pexpire +zremrangebyscore",),
     SUBMITTERS: (f"~{TASKS} +hget",),
     ("operator",): (f"~{TASKS} +hscan",),
     ("dlq-reaper", "metrics-sink", "operator"): (f"~{LIMITS} ~{KEY_STATES} ~{SIZES} ~{LISTS} +hget +hgetall +zrange",),
@@ -135,7 +139,7 @@ class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         level: The index of the task's priority.
         priority: The message's numeric priority, if it has one.
         due: The time at which the task was submitted or its delay elapsed, in microseconds.
-        position: The order of the task in its list, as such a time. By default, the store assigns it.
+        position: The time by which the task is sorted in its list, in microseconds. By default, the store assigns it.
         expires_s: The seconds until the task's deadline, as of when it was added.
         review_s: The interval at which a worker must check the waiting task, if any.
         has_payloads: Whether the task must download payloads between its claim and its start.
@@ -190,7 +194,7 @@ class Request(Struct, frozen=True, kw_only=True):
         holder: A unique ID for the worker.
         number: The number of the request, which increases with each request.
         received: The number of the last request whose reply the worker has received.
-        dismissals: The IDs of the tasks to claim without a permit, if they are waiting in one of the `queues`.
+        dismissals: The IDs of the waiting tasks to dismiss. Those in the queues of `slots` are claimed immediately.
         queues: The queues that the worker serves, in order of priority.
         slots: The maximum number of tasks to claim from each of those queues.
         due: The schedules that may be due, and `CLAIMS` if a permit may have expired.
@@ -261,15 +265,10 @@ class Overview(Struct, frozen=True):
 
 
 class ScheduleDue(Struct, frozen=True):
-    """The notification that a schedule is due in `wait_s` seconds. Without a schedule, a rule has lost its owner."""
+    """The notification that a schedule is due in `wait_s` seconds. An empty `schedule` means rules were retracted."""
 
     schedule: str = ""
     wait_s: float = 0.0
-
-
-def position_at(time: datetime) -> int:
-    """Return the position in a list that corresponds to a time, which may be implausible."""
-    return min(max(1, int(time.timestamp() * 1e6)), 2**53 - 1)
 
 
 def _decode_entry(text: bytes) -> Entry:

@@ -5,7 +5,7 @@ import pytest
 
 from fogactors.bus.base import Message
 from fogactors.features.limits.store import BATCH, MAX_SWEEP_S, MIN_SWEEP_S
-from fogactors.tasks.events import TaskStarted
+from fogactors.tasks.events import TaskRedelivered, TaskStarted
 from fogactors.wire.work import backup_queue
 from tests.features.limits.test_limits import Shop, wait_for_backlog
 from tests.support.backup import backup
@@ -53,6 +53,31 @@ async def test_tasks_return_after_a_record_is_corrupted():
         fog.store.execute("HSET", "fog:limit:tasks", handles[2].id, "{")
         await shop.finish(handles)
     assert shop.started == list(range(5))
+
+
+@pytest.mark.parametrize("key", ["tasks", "bodies", "lists", "states", "limits", "claims", "ready:*"])
+async def test_tasks_return_after_one_key_is_deleted(key):
+    shop = Shop(at_once=1)
+    async with shop.testing(skip_delays=False) as fog:
+        handles = await shop.submit(5)
+        await wait_for_backlog(fog, 4)
+        fog.store.execute("DEL", "none", *fog.store.keys(f"fog:limit:{key}"))
+        await anyio.sleep(RESTORE_S)
+        await shop.finish(handles)
+
+
+@pytest.mark.parametrize("outage_s", [19, 20, 21])
+async def test_idle_worker_does_not_take_over_a_running_task_after_an_outage(outage_s):
+    shop = Shop(per="number")
+    async with shop.testing(serve=("light", "heavy"), skip_delays=False) as fog:
+        handles = await shop.submit(1)
+        await anyio.sleep(21)
+        fog.store.unavailable = True
+        await anyio.sleep(outage_s)
+        fog.store.unavailable = False
+        await anyio.sleep(60)
+        assert not fog.recorder.of(TaskRedelivered)
+        await shop.finish(handles)
 
 
 async def test_backups_of_finished_tasks_are_discarded():

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors import File, Service, SharedLimit, TaskReplaced
+from fogactors import File, Service, SharedLimit, TaskFailed, TaskReplaced, gather
 from fogactors.embedded.store.local import LocalTransport
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import TaskDefinitionError
@@ -121,6 +121,15 @@ async def test_retry_does_not_replace_a_newer_task():
         with pytest.raises(TaskReplaced):
             await retried.result(timeout=600)
         await shop.finish([running, newest])
+
+
+async def test_replaced_step_fails_its_flow_with_the_cause():
+    shop = Shop(at_once=1, keep_latest=1)
+    shop.go.set()
+    async with shop.testing():
+        flow = await gather(map(shop.work.call, range(4))).submit()
+        with raises(TaskFailed, "keep_latest", type="TaskReplaced"):
+            await flow.result(30)
 
 
 async def test_replaced_task_releases_its_file_while_the_worker_is_full():

@@ -3,6 +3,7 @@
 import threading
 import time
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from itertools import pairwise
 
 import anyio
@@ -20,6 +21,7 @@ from fogactors.ops.queues import set_paused
 from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.requests import Pause, Resume
+from fogactors.wire.codec import amend
 from tests.support.errors import Mentions, raises
 from tests.support.outages import outages
 from tests.support.polling import eventually
@@ -319,6 +321,15 @@ async def test_abandoned_thread_holds_its_permit_until_it_exits(cause):
         go.set()
         await second.result(timeout=30)
     assert runs.count(False) == 1
+
+
+@pytest.mark.parametrize("year", [1, 9999])
+async def test_implausible_submission_time_blocks_no_task(year):
+    shop = Shop(at_once=1)
+    async with shop.testing() as fog:
+        body = amend(message(shop.work, b'{"number": 7}'), {"created": datetime(year, 6, 1, tzinfo=UTC)})
+        await publish(fog, body)
+        await shop.finish([shop.service.handle("foreign-1"), *await shop.submit(2)])
 
 
 async def test_missing_field_is_rejected_by_submitter_and_worker():

@@ -6,7 +6,7 @@ from msgspec import json
 from msgspec.structs import replace
 
 from fogactors.features.limits.backlogs import limit_backlogs
-from fogactors.features.limits.store import BATCH, CHANNEL, READY, RESERVED_S, TOGETHER_S, Rule, ScheduleDue
+from fogactors.features.limits.store import BATCH, CHANNEL, OWNERS, READY, RESERVED_S, TOGETHER_S, Rule, ScheduleDue
 from tests.features.limits.holder import ONE_AT_ONCE, QUEUE, Holder, entry
 
 pytestmark = pytest.mark.asyncio
@@ -183,6 +183,14 @@ async def test_one_at_once_keeps_the_order_across_queues(store, first, harness):
     assert await first.claim() == ["b"]
 
 
+@pytest.mark.parametrize("end", ["cancel", "expire"])
+async def test_dead_task_without_a_worker_does_not_block_its_key(first, harness, end):
+    await first.add(entry("a", queue=HEAVY, expires_s=0.0 if end == "expire" else None), entry("b"))
+    assert await first.claim(dismissals=["a"] if end == "cancel" else []) == []
+    await harness.advance(RESERVED_S + 0.1)
+    assert await first.claim() == ["b"]
+
+
 async def test_tasks_that_enter_together_are_sorted_but_a_late_task_goes_last(first, second, harness):
     await first.add(entry("b", due=20), entry("d", due=40))
     await second.add(entry("a", due=10), entry("c", due=30))
@@ -268,11 +276,14 @@ async def test_task_without_a_limit_stores_no_rule(first):
     assert not overview.must_sweep
 
 
-async def test_limit_that_no_worker_defines_releases_its_tasks(first):
+async def test_limit_that_no_worker_defines_eventually_releases_its_tasks(first, harness):
     await first.add(*(entry(name, HOURLY, limit="removed") for name in "ab"))
     await first.announce(None)
-    assert await first.claim() == ["a", "b"]
-    assert first.grants["a"].is_unowned
+    assert await first.claim() == ["a"]
+    harness.execute("HSET", OWNERS, "shop removed", json.encode({"since": 0, "at": 0, "expires": 0}))
+    await first.announce(None)
+    assert await first.claim() == ["b"]
+    assert first.grants["b"].is_unowned
 
 
 async def test_one_worker_at_a_time_sweeps_the_backups(first, second):

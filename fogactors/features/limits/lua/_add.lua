@@ -12,7 +12,7 @@ local function has_room(state, limit, size)
   spare_bytes = spare_bytes or rest_of_share(SHARE, tonumber(call('HGET', USAGE, 'bytes')) or 0)
   local spare = spare_bytes - added_bytes
   local can_start = state.waiting == 0 and not is_full(state, limit) and next_after(state.turn, limit.interval) <= now
-  if can_start and limit.interval < 1 and not next(limit.queues) then return true end -- The task leaves nothing behind.
+  if can_start and limit.interval < 1 and not next(limit.queues) then return true end -- Its memory use is brief.
   return state.waiting * size < spare and limit.bytes < (can_start and 8 or 2) * spare
 end
 

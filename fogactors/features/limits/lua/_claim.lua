@@ -18,7 +18,7 @@ local function task_of(permit)
   return task and task.digest == digest and task or nil
 end
 
--- Deletes a finished task. It is back in its list if its permit has expired.
+-- Deletes a finished task. If its permit has expired, the task has returned to its list and is removed from it too.
 local function finish(permit)
   local task = task_of(permit)
   if not task then return end
@@ -76,6 +76,17 @@ local function take(task, request)
   if task.is_replaced or update_list('ZREM', task) then issue(task, '', now, request) end
 end
 
+-- Dismisses a task, if it is waiting. A worker that does not serve its queue leaves it to the others.
+local function dismiss_now(id, request)
+  local task = load(TASKS, id, 'key')
+  if not task or task.is_replaced then return end
+  if request.slots[task.queue] then return take(task, request) end
+  task.expires = now
+  store(TASKS, id, task)
+  watch(task)
+  schedule(task.key)
+end
+
 -- A priority that has been skipped too often goes first, as in the executor.
 local function rank(state, head)
   local skipped = state.skipped[tostring(head.level)] or 0
@@ -87,8 +98,10 @@ local function reserved_until(key, state, limit, head, heads)
   local latest = 0
   for queue, other in pairs(heads) do
     local is_older = other.level == head.level and other.position < head.position
-    if is_older and limit.at_once == 1 then return math.huge end
-    if is_older or rank(state, other) < rank(state, head) then
+    if is_older and limit.at_once == 1 then -- A task that will never run must not block the key if it has no worker.
+      local task = load(TASKS, other.id, 'key') or corrupt(TASKS)
+      latest = math.max(latest, (task.expires or math.huge) + RESERVED_S)
+    elseif is_older or rank(state, other) < rank(state, head) then
       -- The score stays the same if that queue has no free worker, so such a queue delays the key only once.
       latest = math.max(latest, (tonumber(call('ZSCORE', READY .. queue, key)) or 0) + RESERVED_S)
     end
@@ -105,7 +118,7 @@ local function count_skips(state, head, heads)
   state.skipped = skipped
 end
 
--- Claims the next task of a key if its limit allows. Returns when the key may be served again, which can be never.
+-- Claims the next task of a key if its limit allows. Returns the time at which the key is next due, or infinity.
 local function serve(key, queue, request)
   if not states[key] and not call('HGET', KEY_STATES, key) then return math.huge end
   local state, limit = load_key(key)

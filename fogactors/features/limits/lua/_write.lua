@@ -20,7 +20,7 @@ local function call(command, key, ...)
   error({rejection = reply})
 end
 
--- Runs the body of a script. If that fails halfway because of corrupt data, the keys no longer agree with each other.
+-- Runs the body of a script. If that fails halfway because of corrupt data, the store keys are inconsistent.
 -- All of them are then deleted, so that workers restore the tasks from the backups.
 local function run(body)
   redis.call('UNLINK', USAGE .. ':none') -- A script that starts with a deletion can write to a full store.

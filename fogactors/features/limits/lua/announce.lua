@@ -2,7 +2,8 @@
 -- service. Returns the fields of `Overview`.
 
 --- @include limits/_write
---- @import fogactors.features.limits.store: BATCH, CHANNEL, IDLE, LIMITS, OWNERS, SIZES, SWEEPS, SWEEP_TIMEOUT_S
+--- @import fogactors.features.limits.store: BATCH, BODIES, CHANNEL, CLAIMS, IDLE, KEY_STATES, LIMITS, OWNERS
+--- @import fogactors.features.limits.store: SIZES, SWEEPS, SWEEP_TIMEOUT_S, TASKS, UNOWNED_S
 --- @args service, owner, uptime_s:number, ttl_s:number, changed_at:number, rules:json
 
 local since, prefix = now - uptime_s, service .. ' '
@@ -14,6 +15,27 @@ local function apply(name, rule, is_unowned)
     limit[field] = value
   end
   limit.is_unowned = is_unowned
+end
+
+-- Releases the tasks of a limit that no worker has defined for a while, and lets `save` delete it once it is unused.
+local function retire_if_unowned(name)
+  local record = load(OWNERS, name, 'since') or {owner = '', since = 0, at = now, expires = now}
+  store(OWNERS, name, record)
+  local limit = load_limit(name)
+  if now >= record.expires + UNOWNED_S and (next(limit.queues) or limit.bytes <= 0) then
+    apply(name, {at_once = 0, interval = 0, keep_latest = 0}, true)
+  end
+end
+
+-- Detects the loss of some of the store keys, which would otherwise leave tasks waiting forever.
+local function check_counts(names)
+  local tasks, known = call('HLEN', TASKS), call('ZCARD', CLAIMS)
+  for _, name in ipairs(names) do
+    for _, count in pairs(load_limit(name).queues) do known = known + count end
+  end
+  if tasks ~= call('HLEN', BODIES) or tasks > known or (tasks > 0 and call('HLEN', KEY_STATES) == 0) then
+    corrupt(TASKS)
+  end
 end
 
 -- Applies a changed rule to the next page of the waiting keys.
@@ -29,7 +51,7 @@ local function reschedule(name, limit)
   limit.cursor = page[1] ~= '0' and page[1] or nil
 end
 
--- Starts a sweep on request, after the longest interval, or if the backups have mostly finished tasks.
+-- Starts a sweep on request, after the longest interval, or if many of the tasks in the backups have finished.
 local function start_sweep(names)
   local sweep = load(SWEEPS, service, 'latest') or {earliest = 0, latest = 0, changed_at = 0}
   local finished, waiting = 0, 0
@@ -48,7 +70,9 @@ end
 
 return run(function()
   local stored = {}
-  for _, name in ipairs(call('HKEYS', LIMITS)) do
+  local names = call('HKEYS', LIMITS)
+  check_counts(names)
+  for _, name in ipairs(names) do
     if string.sub(name, 1, #prefix) == prefix then stored[name] = true end
   end
   for name, rule in pairs(rules) do
@@ -66,9 +90,7 @@ return run(function()
 
   local queues, has_tasks, has_more = {}, false, false
   for name in pairs(stored) do
-    if not rules[name] and now >= (load(OWNERS, name, 'since') or {expires = 0}).expires then
-      apply(name, {at_once = 0, interval = 0, keep_latest = 0}, true) -- No running worker defines this limit.
-    end
+    if not rules[name] then retire_if_unowned(name) end
     local limit = load_limit(name)
     if limit.cursor then reschedule(name, limit) end
     for queue in pairs(limit.queues) do queues[#queues + 1] = queue end

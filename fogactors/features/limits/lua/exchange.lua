@@ -49,10 +49,7 @@ return run(function()
   local positions = {}
   for i, task in ipairs(request.entries) do positions[i] = add(task, bodies[i]) end
   local backup_id = #positions > 0 and add_backup(request.service, request.holder .. '.' .. request.number) or ''
-  for _, id in ipairs(request.dismissals) do
-    local task = load(TASKS, id, 'key')
-    if task and not task.is_replaced and request.slots[task.queue] then take(task, request) end
-  end
+  for _, id in ipairs(request.dismissals) do dismiss_now(id, request) end
   for key in pairs(states) do
     replace_oldest(key)
     schedule(key)

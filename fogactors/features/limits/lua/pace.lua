@@ -9,7 +9,7 @@ return run(function()
   if due <= now then
     state.start = now
   else
-    state.turn = math.max(state.turn or 0, due) -- Keep that turn for this task.
+    state.turn = math.max(state.turn or 0, due) -- Reserve the next allowed start for this task.
   end
   save()
   return tostring(math.max(0, due - now))
