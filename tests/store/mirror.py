@@ -20,6 +20,8 @@ import redis
 
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
+from fogactors.features.limits.backlogs import _BACKLOGS
+from fogactors.features.limits.store import _SCAN as _SCAN_TASKS
 from fogactors.store import Clock
 from fogactors.store.groups import _EXPIRE_MEMBERS
 from fogactors.store.nodes import _READ_NODES
@@ -75,6 +77,8 @@ UNORDERED: dict[bytes, Callable[[Any], Any]] = {
     b"HGETALL": lambda reply: dict(zip(reply[::2], reply[1::2], strict=True)),
     _EXPIRE_MEMBERS.sha.encode(): lambda reply: reply and set(reply),  # It returns part of an SMEMBERS reply.
     _READ_NODES.sha.encode(): set,  # It returns an HGETALL reply.
+    _SCAN_TASKS.sha.encode(): lambda reply: set(reply[1]),
+    _BACKLOGS.sha.encode(): lambda reply: [reply[0], set(reply[1]), reply[2]],
 }
 
 
