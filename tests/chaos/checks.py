@@ -54,6 +54,8 @@ PERMANENT_KEYS = (
     "fog:cancelled",
     "fog:sites",
     "fog:payload:state",
+    # Workers remove the unused entries of these keys.
+    *(f"fog:limit:{name}" for name in ("backups", "idle", "limits", "owners", "states", "sweeps", "usage")),
 )
 
 Check = Callable[[Ledger], Iterator[str]]

@@ -41,7 +41,10 @@ TIMEOUT_S: Final = 10.0
 MARGIN_S: Final = 60.0
 """The age in seconds up to which a backup's ID is kept when a sweep starts, since the sweep may miss that backup."""
 
-_log: Final = logging.getLogger("fogactors.tasks")
+
+def _warn(message: str, *arguments: object) -> None:
+    # A logger that is created at import time would be disabled by the application's `dictConfig`.
+    logging.getLogger("fogactors.tasks").warning(message, *arguments)
 
 
 class SavedTask(Struct, frozen=True, array_like=True):
@@ -103,7 +106,7 @@ class Backups:
             await self._bus.publish(self._queue, "", Message(body, type="backup", content_type="application/zlib"))
         except BusError as error:
             if self._bus.is_open and not self._is_failing:
-                _log.warning("limited tasks are delayed, because they cannot be backed up: %s", error)
+                _warn("limited tasks are delayed, because they cannot be backed up: %s", error)
             self._is_failing = True
             raise
         self._is_failing = False
@@ -124,7 +127,7 @@ class Backups:
                 with anyio.move_on_after(CLOSE_S, shield=True):
                     await consumer.close()
         if findings["restored"]:
-            _log.warning("restored %d limited tasks that the store had lost", findings["restored"])
+            _warn("restored %d limited tasks that the store had lost", findings["restored"])
 
         if not remaining:
             interval_s = MIN_SWEEP_S if findings["lost"] else MAX_SWEEP_S

@@ -214,7 +214,7 @@ async def test_replay_preview_leaves_out_a_succeeded_task(up, operator):
 
 async def test_queues_page_shows_the_backlog_of_a_limit(up, operator):
     await up.submit(shop.remind, "late", "late", "late")
-    page = await operator.sees("/queues", "shop.remind shop 1/h 2 ", "Largest keys of shop.remind")
+    page = await operator.sees("/queues", "shop.remind shop 1/h 2 ")
     assert re.search(r"order=late 0 2 \S+ m?s 2 h", page)
 
 

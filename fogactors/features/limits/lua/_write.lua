@@ -183,7 +183,12 @@ end
 local function save()
   for key, state in pairs(states) do save_key(key, state, limits[limit_name_of(key)]) end
   for name, limit in pairs(limits) do
-    if limit.is_unowned and limit.bytes <= 0 then call('HDEL', LIMITS, name) else store(LIMITS, name, limit) end
+    if limit.is_unowned and limit.bytes <= 0 then
+      call('HDEL', LIMITS, name)
+      call('HDEL', OWNERS, name)
+    else
+      store(LIMITS, name, limit)
+    end
   end
   if added_bytes ~= 0 then call('HINCRBY', USAGE, 'bytes', added_bytes) end
   local waits = {}
