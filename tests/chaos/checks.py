@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import combinations
 
 from fogactors.wire.ids import FLOW, node_of
+from fogactors.wire.work import is_backup_queue
 from tests.chaos import app
 from tests.chaos.faults import LEASE_S, SLOTS, WORKERS
 from tests.chaos.ledger import (
@@ -332,7 +333,8 @@ def no_due_time_is_missed(ledger: Ledger) -> Iterator[str]:
 
 def queues_are_empty(ledger: Ledger) -> Iterator[str]:
     for queue, depth in ledger[Snapshot][-1].queues.items():
-        if depth and queue not in UNCONSUMED_QUEUES:
+        # Backups can stay for minutes. The simulation checks that they are eventually removed.
+        if depth and queue not in UNCONSUMED_QUEUES and not is_backup_queue(queue):
             yield f"{queue} still has {depth} messages"
 
 

@@ -19,7 +19,10 @@ from tests.support.cache import ROOT
 SEEDS = range(13, 23)
 SEEDS_PER_TEST = 5
 EVERYTHING = ("--features", ",".join(FEATURES), "--faults", ",".join(FAULTS))
-FOCUS = {"timer-before-backlog": ("--features", "timers", "--faults", "outage")}
+FOCUS = {"timer-before-backlog": ("--features", "timers", "--faults", "outage")    "newest-first": ("--features", "limits"),
+    "no-turns": ("--features", "limits"),
+    "no-backup": ("--features", "limits", "--faults", "lose_fair_queues"),
+}
 """The options for planted bugs that need a combination of features and faults that seeds rarely choose."""
 
 

@@ -22,7 +22,6 @@ from sqlalchemy.orm import Session
 
 from fogactors import File, Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError
-from fogactors.tasks.limit import LEASE_S
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import DeadLetter, TaskResult
 from tests.simulation.app import ATTEMPTS, SITE, TIMER_S
@@ -360,10 +359,9 @@ class Series(Operation):
     def check_runs(self) -> None:
         raise NotImplementedError
 
-    def is_disturbed(self, until: float) -> bool:
-        """Return whether a fault has affected any worker since shortly before this operation started."""
-        since = self.started - LEASE_S - RECOVERY_S
-        has_exit = any(since < each < until + RECOVERY_S for each in self.system.worker_exits)
+    def is_disturbed(self, since: float, until: float) -> bool:
+        """Return whether a fault has affected any worker during a period."""
+        has_exit = any(since < each < until for each in self.system.worker_exits)
         resources = ("broker", "store", "cpu")
         return has_exit or any(self.history.outages(node, resources, since, until) for node in self.system.workers)
 
@@ -385,7 +383,7 @@ class OrderedTasks(Series):
     def check_runs(self) -> None:
         runs = self.runs()
         names = [run.name for run in runs]
-        if runs and not self.is_disturbed(runs[-1].started):  # A task that lost its permit is requeued with a delay.
+        if runs and not self.history.outages("store", ["permits"], self.started, runs[-1].started):
             firsts = list(dict.fromkeys(names))
             self.require(firsts == sorted(firsts), Guarantee.KEY_ORDER, f"the tasks started in the order {names}")
 
@@ -408,7 +406,7 @@ class TwoTenants(Series):
         for small in self.runs("fair small")[:1]:
             ahead = sum(self.entered < run.started < small.started for run in self.runs("fair large"))
             # Each slot may already have a claim, and the large key may get one more turn.
-            is_fair = ahead <= self.slots + 1 or self.is_disturbed(small.started)
+            is_fair = ahead <= self.slots + 1 or self.is_disturbed(self.entered - 1, small.started)
             self.require(is_fair, Guarantee.TURNS, f"{ahead} tasks of the large key started first")
 
 
@@ -426,9 +424,9 @@ class LatestFrames(Series):
         return result.state == "succeeded" or result.code == "replaced"
 
     def check_runs(self) -> None:
-        if not self.history.unknown_downtime_s() and "clock_step" not in self.system.plan.faults:
+        if not self.history.unknown_downtime_s():
             self.require(self.results[-1].code != "replaced", Guarantee.KEEP_LATEST, "the newest task was replaced")
-        if self.runs() and not self.is_disturbed(self.runs()[-1].started):
+        if self.runs() and not self.is_disturbed(self.started - RECOVERY_S, self.runs()[-1].started):
             self.require(len(self.runs()) <= 3, Guarantee.KEEP_LATEST, f"{len(self.runs())} of 5 tasks ran")
 
 

@@ -13,7 +13,7 @@ from fogactors.errors import MessageTooLarge, PayloadLost, StoreError, TaskArgum
 from fogactors.features.limits.announcer import Announcer, rule_of
 from fogactors.features.limits.backups import Backups, SavedTask
 from fogactors.features.limits.claims import Claim, Claimer
-from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, TOGETHER_S, Entry, LimitStore
+from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, Entry, LimitStore
 from fogactors.store.breaker import within
 from fogactors.tasks.events import TaskEvent
 from fogactors.tasks.executor.admission import now_of, waited_s
@@ -62,6 +62,12 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
     still_running: bool
 
     level = "warning"
+
+
+def _position(task: TaskMessage, time: datetime) -> int:
+    """Convert one of a task's times, which may be implausible, to a `Position` on the store's steady clock."""
+    seconds = time.timestamp() - (task.clock_offset or 0.0)
+    return min(max(1, int(seconds * 1e6)), 2**52)
 
 
 class LimitHooks(ExecutorHooks):
@@ -159,19 +165,14 @@ class LimitHooks(ExecutorHooks):
             level=PRIORITIES.index(task.priority),
             priority=delivery.priority,
             content_type=delivery.content_type,
-            due=self._position(max(task.created, task.not_before or task.created)),
+            due=_position(task, max(task.created, task.not_before or task.created)),
             # A retried or delayed task must not replace the tasks that were submitted after it.
-            position=self._position(task.created) if limit.keep_latest else None,
+            position=_position(task, task.created) if limit.keep_latest else None,
             expires_s=expires_s,
             review_s=REVIEW_S if task.unique_until or FLOW in task.id else None,
             has_payloads=has_references(task.args) is not None,
             is_redelivered=delivery.redelivered,
         )
-
-    def _position(self, time: datetime) -> int:
-        """Convert a message's timestamp to a list position. The result is clamped, because the time may be wrong."""
-        latest = self._config.now().timestamp() + TOGETHER_S
-        return max(1, int(min(time.timestamp(), latest) * 1e6))
 
     def _key(self, limit: Limit, hashed: str) -> str:
         return f"{self._config.scope} {limit.name} {hashed}"

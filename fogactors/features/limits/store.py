@@ -63,6 +63,8 @@ RESERVED_S: Final = 2.0
 """How long a key's last free permit is reserved for its next task if another queue's worker asks first, in seconds."""
 TOGETHER_S: Final = 1.0
 """The maximum time between two additions to a list that count as part of the same burst, in seconds."""
+CLOCK_ERROR_S: Final = 0.05
+"""The time in seconds by which a submission time may be ahead of the store's clock and still determine an order."""
 CATCH_UP_S: Final = 0.25
 """How late a rate-limited task may start without delaying the next task, in seconds.
 

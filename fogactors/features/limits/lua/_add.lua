@@ -3,9 +3,10 @@
 --- @include budget/_fixed_share
 --- @include limits/_write
 --- @import fogactors.features.limits.store: BACKUPS, BODIES, MAX_OVERFLOW_DELAY_S, SHARE, TASKS, TASK_BYTES
---- @import fogactors.features.limits.store: TOGETHER_S, USAGE
+--- @import fogactors.features.limits.store: CLOCK_ERROR_S, TOGETHER_S, USAGE
 
 local spare_bytes
+local latest_position = math.floor((now + CLOCK_ERROR_S) * 1e6) -- A later time comes from a wrong clock.
 
 -- Returns whether the budget allows another task. The largest keys and limits reach their thresholds first.
 local function has_room(state, limit, size)
@@ -21,7 +22,7 @@ end
 local function next_position(state, task)
   if now - (state.added_at or 0) > TOGETHER_S then state.floor = state.position end
   state.added_at = now
-  if task.due and task.due > state.floor then return task.due end
+  if task.due and task.due > state.floor and task.due <= latest_position then return task.due end
   return math.max(state.position + 1, math.floor(now * 1e6))
 end
 
@@ -42,7 +43,7 @@ local function add(task, body)
     return 0
   end
 
-  task.position = task.position or next_position(state, task)
+  task.position = task.position and math.min(task.position, latest_position) or next_position(state, task)
   state.position = math.max(state.position, task.position)
   state.label = task.label
   task.label = nil
