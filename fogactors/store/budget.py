@@ -17,9 +17,9 @@ so the server's overhead and other applications' data reduce it.
 - **Running flows** grow as their steps finish. They may use `FLOW_SHARE` of the *flow memory*, which is the part of the
   live share that the other kinds do not use. Only the lead flow may exceed this (see `fogactors.features.flows.store`).
   The excess reduces the memory for results, but not the spare memory.
-- **Waiting tasks and rate limits** need bookkeeping that expires on its own (see `fogactors.features.limits.store` and
-  `fogactors.store.statuses`). It counts as overhead, is limited to fixed shares of the memory limit, and never uses the
-  last `RESERVE` of that limit.
+- **Fair queues and the statuses of waiting tasks** (see `fogactors.features.limits.store` and
+  `fogactors.store.statuses`) count as overhead. They are limited to fixed shares of the memory limit, and stop growing
+  when only the last `RESERVE` of that limit is free.
 
 A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
 Open flows and schedules have no expiry time, so the *ledger* lists their sizes instead. This lets the reaper subtract

@@ -34,7 +34,7 @@ from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.limit import Limit
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.process.forked import PermitDeadline, current_deadline
-from fogactors.tasks.retry import backoff_for_hops
+from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.calls import error_info, is_json
 from fogactors.wire.ids import FLOW
@@ -134,7 +134,7 @@ class LimitHooks(ExecutorHooks):
             return Moved()
         if result == "full":  # The first delays are short, because an earlier copy may be about to leave the list.
             delay_s = min(OVERFLOW_BACKOFF * waited_s(task, self._config.now()), (task.hops + 1) ** 3)
-            return Postponed(min(delay_s, MAX_OVERFLOW_DELAY_S))
+            return Postponed(min(max(delay_s, MIN_STEP_S), MAX_OVERFLOW_DELAY_S))
         return Postponed(backoff_for_hops(task.hops))  # Another worker may be able to reach the store.
 
     async def _entry(self, held: HeldTask, limit: Limit) -> Entry:
