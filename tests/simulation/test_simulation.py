@@ -19,7 +19,9 @@ from tests.support.cache import ROOT
 SEEDS = range(13, 23)
 SEEDS_PER_TEST = 5
 EVERYTHING = ("--features", ",".join(FEATURES), "--faults", ",".join(FAULTS))
-FOCUS = {"timer-before-backlog": ("--features", "timers", "--faults", "outage")    "newest-first": ("--features", "limits"),
+FOCUS = {
+    "timer-before-backlog": ("--features", "timers", "--faults", "outage"),
+    "newest-first": ("--features", "limits"),
     "no-turns": ("--features", "limits"),
     "no-backup": ("--features", "limits", "--faults", "lose_fair_queues"),
 }

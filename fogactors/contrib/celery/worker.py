@@ -111,7 +111,8 @@ class Worker:
 
         mode = "process" if self.pool_cls == "prefork" else "thread"
         definition = CeleryTask(self, task, mode, TaskOptions(**options), uses)
-        definition.limit = Limit.parse(definition.name, limits, ())
+        limit_name = "_".join(definition.name.split())  # Celery allows whitespace in the name of a task.
+        definition.limit = Limit.parse(limit_name, limits, ())
         definition.find_service = lambda: self.service.internals
         return definition
 
