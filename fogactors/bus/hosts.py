@@ -9,13 +9,16 @@ import socket
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import anyio
 
 from fogactors.errors import ConfigError
 from fogactors.wire.url import with_quoted_login
+
+if TYPE_CHECKING:
+    from fogactors.bus.proxy import Proxy
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _TOKEN_OPTIONS: Final = ("cadata", "server_name", "no_check_time")
@@ -34,7 +37,7 @@ class Hosts:
     """A parsed broker URL, such as `amqp://user:password@host1:5672,host2,host3/vhost`.
 
     `options` holds the TLS options from the query string, such as `?cafile=/run/secrets/ca.pem`. `str()` omits the
-    password.
+    password. `proxy` is not part of the URL.
     """
 
     scheme: str
@@ -43,6 +46,7 @@ class Hosts:
     hosts: tuple[tuple[str, int], ...]
     vhost: str
     options: tuple[tuple[str, str], ...] = ()
+    proxy: Proxy | None = None
 
     def __str__(self) -> str:
         hosts = ",".join(map(self.address, range(len(self.hosts))))
@@ -52,13 +56,19 @@ class Hosts:
         host, port = self.hosts[index]
         return f"{host}:{port}"
 
+    def proxy_for(self, index: int) -> Proxy | None:
+        """Return the proxy through which a host is reached, if any."""
+        if self.proxy is not None and self.proxy.applies_to(*self.hosts[index]):
+            return self.proxy
+        return None
+
     async def resolved(self, timeout_s: float) -> Hosts:
         """Return one host for each address, if the URL's only host is a name for several machines.
 
         In any other case, or if the lookup fails, return the hosts unchanged.
         """
         name, port = self.hosts[0]
-        if len(self.hosts) > 1 or _is_one_machine(name):
+        if len(self.hosts) > 1 or _is_one_machine(name) or self.proxy_for(0):
             return self
         found: dict[str, socket.AddressFamily] = {}
         with suppress(OSError), anyio.move_on_after(timeout_s):

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
 import anyio
 
@@ -26,6 +27,9 @@ from fogactors.errors import BusUnavailable
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import new_rng
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
+
+if TYPE_CHECKING:
+    from fogactors.bus.proxy import Proxy
 
 HEARTBEAT_S: Final = 30
 """The heartbeat interval in seconds.
@@ -137,6 +141,7 @@ class Connector:
         heartbeat_s: The heartbeat interval in seconds.
         timings: The canary timings, and whether to use the heartbeat and keepalive times for a metered link.
         is_single: Whether to use one connection for both purposes.
+        proxy: The proxy to connect through, if any.
 
     Raises:
         ConfigError: The URL is invalid.
@@ -150,8 +155,9 @@ class Connector:
         *,
         timings: Timings = DEFAULT_TIMINGS,
         is_single: bool = False,
+        proxy: Proxy | None = None,
     ) -> None:
-        self.hosts = parse_hosts(url)
+        self.hosts = replace(parse_hosts(url), proxy=proxy)
         self._resolved = self.hosts
         self._name = name
         self._heartbeat_s = METERED_HEARTBEAT_S if timings.is_metered else heartbeat_s

@@ -81,14 +81,15 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
         AccessRefused: The failure is permanent, so retrying will not help.
         BusUnavailable: The failure may be temporary.
     """
-    host, port = hosts.hosts[index]
     address = hosts.address(index)
     connection = AmqpConnection(address)
     timeout_reason = "did not respond"
+    if proxy := hosts.proxy_for(index):
+        timeout_reason += f" through the proxy {proxy}"
     with anyio.CancelScope() as scope:
         timer = start_timeout(connection.loop.time() + timeout, scope.cancel)
         try:
-            await _open_socket(connection, hosts, host, port)
+            await _open_socket(connection, hosts, index)
             timeout_reason = "may not be a broker: it accepted the connection but did not complete the AMQP handshake"
             await _handshake(connection, hosts, name, heartbeat_s)
             return connection
@@ -103,15 +104,17 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
     raise BusUnavailable(f"{address}: {timeout_reason} within {round(timeout, 2):g} s")
 
 
-async def _open_socket(connection: AmqpConnection, hosts: Hosts, host: str, port: int) -> None:
+async def _open_socket(connection: AmqpConnection, hosts: Hosts, index: int) -> None:
+    host, port = hosts.hosts[index]
     address = connection.control.purpose
     tls = tls_context(hosts, address)
-    server_name = dict(hosts.options).get("server_name")
-    options: dict[str, Any] = {}
-    if tls and server_name:
-        options["server_hostname"] = server_name
+    options: dict[str, Any] = {"host": host, "port": port}
+    if proxy := hosts.proxy_for(index):
+        options = {"sock": await proxy.connect(host, port)}
+    if tls:
+        options["server_hostname"] = dict(hosts.options).get("server_name") or host
     try:
-        await connection.loop.create_connection(lambda: connection, host, port, ssl=tls, **options)
+        await connection.loop.create_connection(lambda: connection, ssl=tls, **options)
     except OSError as error:
         raise socket_error(address, error) from error
 
