@@ -24,12 +24,13 @@ from fogactors.wire.sites import SITE_LOGIN_PREFIX, SITE_TAG, ingress, site_logi
 from fogactors.wire.topology import Binding, Policy, Queue, Topology
 
 TIMEOUT_S: Final = 10.0
-SITE_LIMITS: Final = {"max-connections": 100, "max-channels": 1000}
+SITE_LIMITS: Final = {"max-connections": 16, "max-channels": 64}
 """The limits of a site's user. A site needs one connection, but the broker keeps lost connections for a while.
 
 To enforce the limits, RabbitMQ queries every node at each login. If a node is unreachable, a site's login therefore
 stalls until the cluster declares that node down.
 """
+_SITE_LIMITS_OF_0_3: Final = {"max-connections": 100, "max-channels": 1000}
 REPLACE: Final = "the broker cannot change this (PRECONDITION_FAILED): empty and delete it, then apply the topology"
 UNBIND: Final = "this binding also routes messages to the queue: unbind it, or add it to the bindings"
 _QUOTED_CHARS: Final = 200
@@ -144,19 +145,27 @@ class Management:
         user = quote(site_login(site), safe="")
         call = partial(self._call, needs="the administrator tag")
         await call("PUT", f"/api/users/{user}", json={"password": password, "tags": SITE_TAG})
-        for limit, value in SITE_LIMITS.items():
-            await call("PUT", f"/api/user-limits/{user}/{limit}", json={"value": value})
+        await self._put_site_limits(site)
         await self._put_site_permissions(site)
         await call("DELETE", f"/api/connections/username/{user}")
 
     async def upgrade_site_users(self) -> None:
-        """Allow sites that were enrolled with version 0.3 to publish canaries, unless their permissions were edited."""
+        """Update the permissions and the limits of the sites that version 0.3 has enrolled, unless they were edited."""
         for row in await self.permissions():
             site = row["user"].removeprefix(SITE_LOGIN_PREFIX)
             found = row["user"], row["configure"], row["write"], row["read"]
             wanted = site_permissions(site)
             if found == (site_login(site), wanted.configure, f"^{re.escape(ingress(site))}$", wanted.read):
                 await self._put_site_permissions(site)
+        for row in await self._call("GET", "/api/user-limits", needs="the administrator tag"):
+            if row["user"].startswith(SITE_LOGIN_PREFIX) and row["value"] == _SITE_LIMITS_OF_0_3:
+                await self._put_site_limits(row["user"].removeprefix(SITE_LOGIN_PREFIX))
+
+    async def _put_site_limits(self, site: str) -> None:
+        user = quote(site_login(site), safe="")
+        for limit, value in SITE_LIMITS.items():
+            path = f"/api/user-limits/{user}/{limit}"
+            await self._call("PUT", path, json={"value": value}, needs="the administrator tag")
 
     async def _put_site_permissions(self, site: str) -> None:
         user = quote(site_login(site), safe="")

@@ -26,9 +26,10 @@ from fogactors.embedded.broker.channel import MemoryConnection, MemoryConsumer, 
 from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.embedded.broker.routing import Router, headers_key
 from fogactors.embedded.broker.server.messages import header_of, read_message
+from fogactors.embedded.broker.server.sites import MAX_CONSUMERS, MAX_FRAMES, MAX_HEADER_BYTES
 from fogactors.errors import AccessRefused, BusError, QueueFull, QueueMissing, TopologyMismatch, Unroutable
 from fogactors.wire.definitions import policy_from_arguments
-from fogactors.wire.sites import ingress, reply_queue, site_login
+from fogactors.wire.sites import MAX_REQUEST_BYTES, ingress, reply_queue, site_login
 from fogactors.wire.topology import Binding, Exchange, Policy, Queue, QueueType, Topology
 
 if TYPE_CHECKING:
@@ -42,6 +43,8 @@ DELIVERY_BATCH: Final = 100
 """The maximum number of deliveries to a `no_ack` consumer per event loop iteration."""
 READ_S: Final = 0.002
 """The polling interval while `basic.get` waits for a message to be read from disk."""
+DELIVERY_BYTES: Final = 4096
+"""The memory that a delivery is assumed to need in addition to its body."""
 _REPLY_TEXT_MAX: Final = 255
 
 F = TypeVar("F", bound=Frame)
@@ -119,6 +122,11 @@ class ServerChannel:
 
     def send(self, method: Frame) -> None:
         self._connection.send(self._number, method)
+
+    def held_bytes(self) -> int:
+        """Return the approximate size of the message that is being received and of the unacknowledged deliveries."""
+        unacknowledged = sum(len(delivery.body) + DELIVERY_BYTES for delivery in self._unsettled.values())
+        return sum(map(len, self._parts)) + unacknowledged
 
     def _reply(self, request: Any, reply: Frame) -> None:
         if not request.nowait:
@@ -212,9 +220,15 @@ class ServerChannel:
             raise ProtocolError(505, "UNEXPECTED_FRAME - received a content header without basic.publish")
         self._header = payload
         self._missing = read_body_size(payload)
-        if self._missing > BODY_MAX:
+        site = self._connection.site
+        limit = MAX_REQUEST_BYTES if site else BODY_MAX
+        if self._missing > limit:
             raise ProtocolError(
-                406, f"PRECONDITION_FAILED - message size {self._missing} is larger than configured max size {BODY_MAX}"
+                406, f"PRECONDITION_FAILED - message size {self._missing} is larger than configured max size {limit}"
+            )
+        if site and len(payload) > MAX_HEADER_BYTES:
+            raise ProtocolError(
+                406, f"PRECONDITION_FAILED - a site's properties are limited to {MAX_HEADER_BYTES} bytes"
             )
         if not self._missing:
             self._publish(b"")
@@ -224,6 +238,8 @@ class ServerChannel:
             return
         if self._missing < len(payload) or self._publishing is None:
             raise ProtocolError(505, "UNEXPECTED_FRAME - the body is larger than the size in its content header")
+        if self._connection.site and len(self._parts) >= MAX_FRAMES:
+            raise ProtocolError(501, f"FRAME_ERROR - a site's message is limited to {MAX_FRAMES} frames")
         self._parts.append(payload)
         self._missing -= len(payload)
         if not self._missing:
@@ -326,6 +342,8 @@ class ServerChannel:
         tag = method.consumer_tag or f"amq.ctag-{self._number}-{next(self._tags)}"
         if tag in self._consumers:
             raise ProtocolError(530, f"NOT_ALLOWED - attempt to reuse consumer tag '{tag}'")
+        if self._connection.site and len(self._subscriptions) >= MAX_CONSUMERS:
+            raise ProtocolError(530, f"NOT_ALLOWED - reached maximum ({MAX_CONSUMERS}) of consumers per channel")
         queue = broker.queue(name, link)
         has_exclusive_consumer = queue.exclusive_consumer is not None and queue.exclusive_consumer.active
         if has_exclusive_consumer or (method.exclusive and queue.info().consumers):

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import hmac
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from ssl import SSLContext
 from typing import Any, Final, cast
-from weakref import WeakKeyDictionary
 
 from pamqp import commands, frame
 from pamqp.base import Frame
@@ -32,16 +30,15 @@ from fogactors.core.timers import resolve
 from fogactors.embedded.broker.broker import MemoryBroker
 from fogactors.embedded.broker.channel import MemoryConnection as BrokerConnection
 from fogactors.embedded.broker.server.channel import ProtocolError, ServerChannel, reply_text
+from fogactors.embedded.broker.server.sites import MAX_CHANNELS, SiteAccounts
 from fogactors.errors import BusError
 from fogactors.util.listener import Alternatives, Listener, bind
-from fogactors.wire.sites import SITE_LOGIN_PREFIX
 from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
 """The smallest frame size limit that an AMQP client may negotiate. This is also the limit before login."""
 CHANNEL_MAX: Final = 2047
-SITE_CHANNELS: Final = 16
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
 """How long the server waits for `connection.open` after a client logs in, in seconds."""
@@ -64,30 +61,6 @@ CAPABILITIES: Final[dict[str, Any]] = {
     "authentication_failure_close": True,
     "per_consumer_qos": True,
 }
-
-
-class SiteAccounts:
-    """The logins of edge sites, which have the permissions of `fogactors.wire.sites.site_permissions`."""
-
-    def __init__(self) -> None:
-        self._hashes: Mapping[str, str] = {}
-        self.connections: WeakKeyDictionary[ServerConnection, tuple[str, str]] = WeakKeyDictionary()
-
-    def update(self, hashes: Mapping[str, str]) -> None:
-        """Set the SHA-256 hash of each site's password, and disconnect the sites whose passwords are now invalid."""
-        self._hashes = hashes
-        for connection, (site, digest) in tuple(self.connections.items()):
-            if hashes.get(site) != digest:
-                connection.fail(320, "CONNECTION_FORCED - the site was removed, or its token was rotated")
-
-    def log_in(self, connection: ServerConnection, user: str, password: str) -> str:
-        """Return the name of the site, or an empty string if the login is invalid."""
-        site = user.removeprefix(SITE_LOGIN_PREFIX)
-        digest = hashlib.sha256(password.encode()).hexdigest()
-        if site == user or not hmac.compare_digest(digest, self._hashes.get(site, "")):
-            return ""
-        self.connections[connection] = site, digest
-        return site
 
 
 @asynccontextmanager
@@ -188,6 +161,7 @@ class ServerConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connections.discard(self)
+        self._sites.log_out(self, self.site)
         if self._timer is not None:
             self._timer.cancel()
         if self._watch is not None:
@@ -230,6 +204,13 @@ class ServerConnection(asyncio.Protocol):
             self.fail(502, f"SYNTAX_ERROR - {type(error).__name__}: {error}")
         for channel in used:
             channel.send_confirms()
+        if self.site:
+            self._sites.enforce_memory_limit(self.site)
+
+    def held_bytes(self) -> int:
+        """Return the size of the messages that are unfinished, unsent or unacknowledged."""
+        unsent = self._unwritten_bytes + self._transport.get_write_buffer_size()
+        return unsent + sum(channel.held_bytes() for channel in self._channels.values())
 
     def _on_frame(self, kind: int, number: int, payload: bytes, used: dict[ServerChannel, None]) -> None:
         channel = self._channels.get(number)
@@ -253,7 +234,7 @@ class ServerConnection(asyncio.Protocol):
         if kind != METHOD or not isinstance(read_method(payload), commands.Channel.Open):
             raise ProtocolError(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
         opened = len(self._channels)
-        limit = SITE_CHANNELS if self.site else CHANNEL_MAX
+        limit = MAX_CHANNELS if self.site else CHANNEL_MAX
         if opened >= limit:
             text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({limit})"
             raise ProtocolError(530, f"NOT_ALLOWED - {text}")
@@ -367,6 +348,8 @@ class ServerConnection(asyncio.Protocol):
         self._unwritten_bytes = 0
         if frames and not self._transport.is_closing():
             self._transport.write(frames)
+        if self.site:
+            self._sites.enforce_memory_limit(self.site)
         if self._watch is not None and self.link.is_paused and not self._is_unread:
             self.link.resume()
 
