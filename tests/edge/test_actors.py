@@ -1,12 +1,19 @@
 """Durable actors at an edge site and at the center."""
 
 import pytest
+from msgspec import Raw, json
 
 from fogactors import Durable, Service, TaskFailure, chain, query
+from fogactors.edge.protocol import Forward, Item
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.errors import BusUnavailable, RemoteError, UsageError
 from fogactors.service.worker import serve
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply
+from fogactors.wire.operations import CallRequest
+from fogactors.wire.topology import DLQ_STREAM
 from fogactors.wire.work import actor_queue
+from tests.edge.attacker import requests_of, url_of
 from tests.edge.network import Network
 from tests.support.errors import raises
 from tests.support.polling import eventually
@@ -146,3 +153,17 @@ async def test_site_cannot_list_central_actors(tmp_path):
         async with net.running_site():
             with raises(UsageError, "submit a central task"):
                 await net.hub.actor_keys(counter)
+
+
+@pytest.mark.expensive
+async def test_unknown_method_from_a_site_is_dead_lettered_and_blocks_nothing(tmp_path):
+    async with Network.open(tmp_path) as net:
+        define_counter(net.hub)
+        async with net.worker(), requests_of(url_of(net.token), "north") as send:
+            unknown = ActorMessage(id="1", address="hub/Counter/a", method="removed")
+            known = ActorMessage(id="2", address="hub/Counter/a", method="add", timeout_s=10)
+            tells = ActorBatch(sender="a", number=1, messages=Raw(json.encode([unknown])))
+            await send(Forward(actor_queue("hub"), [Item(encode(tells), "application/json", 0, 0, False)], 1, 0))
+            reply = decode(await send(CallRequest("ask", encode(known), 10)), ActorReply)
+            assert json.decode(reply.value) == 1
+            await eventually(lambda: net.broker.queues[DLQ_STREAM].info().ready, "the dead letter")

@@ -647,6 +647,10 @@ class Activation:
             await self._fail(body, message, error, cause)
             return
 
+        if message.site:  # An untrusted site must not be able to block an actor.
+            await self._fail(body, message, error, cause)
+            return
+
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         waited_s = self._unknown_s
         age_s = waited_s
