@@ -102,7 +102,7 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
         await (await center.open_bus()).declare(work_topology(SERVICE))
         proxy.refusing = True
         for name in names:
-            token = await add_site(center, name, [f"127.0.0.1:{proxy.port}"], submits=(SERVICE,))
+            token = await add_site(center, name, [f"127.0.0.1:{proxy.port}"], submits=(SERVICE,), max_rate=10**6)
             stack.push_async_callback(remove_site, center, name)
             site, ids = await start_site(stack, folder / name, token, args.tasks)
             sites.append(site)

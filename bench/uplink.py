@@ -136,6 +136,7 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
         proxy.refusing = True
         name = f"site-{os.getpid()}"
         add = [*FOGACTORS, "site", "add", name, "--submits", hub.name, "--address", f"127.0.0.1:{proxy.port}"]
+        add += ["--max-rate", "1000000", "--max-upload-mb", "10000"]  # Measure the uplink, not the quota.
         token = (await anyio.run_process(add, env=env)).stdout.decode().strip()
         try:
             async with running("up", "--data", folder, "--join", token, env=dict(os.environ)):

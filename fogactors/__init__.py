@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.payloads.client import Transfer, track_transfers
     from fogactors.tasks.payloads.file import File
     from fogactors.tasks.process.setup import preload
+    from fogactors.tasks.release_files import release_file
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
     from fogactors.tasks.task import TaskCall
@@ -95,6 +96,7 @@ __all__ = [
     "File",
     "Transfer",
     "track_transfers",
+    "release_file",
     "PermanentError",
     "Retry",
     "RetryPolicy",
@@ -191,6 +193,7 @@ _EXPORTS = {
     "features.steps.context": ("Context",),
     "tasks.payloads.client": ("Transfer", "track_transfers"),
     "tasks.payloads.file": ("File",),
+    "tasks.release_files": ("release_file",),
     "tasks.client.handle": ("Handle",),
     "features.history.search": ("TaskSummary",),
     "tasks.client.tracker": ("Cancellation", "TaskStatus"),

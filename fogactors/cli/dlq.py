@@ -34,6 +34,7 @@ from fogactors.cli.common import (
     task_arguments,
 )
 from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_array, print_table
+from fogactors.cli.inquiries import AtSite, run_at_site
 from fogactors.core.scopes import background
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
 from fogactors.features.deadletters.store import DeadLetterEntry
@@ -81,6 +82,7 @@ dlq = typer.Typer(help="List, show, replay, edit, purge and export dead letters.
 @dlq.command("list")
 @in_loop
 async def list_(
+    context: typer.Context,
     reason: ReasonFilter = None,
     task: TaskFilter = None,
     queue: QueueFilter = None,
@@ -88,12 +90,15 @@ async def list_(
     newer_than: NewerThan = None,
     state: StateFilter = "parked",
     limit: Limit = None,
+    site: AtSite = None,
     json: Json = False,
-) -> None:
+) -> int:
     """List dead letters, oldest first.
 
     Prints a warning if no dlq-reaper is running to keep the list up to date."""
     chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
+    if site:
+        return await run_at_site(context, site)
     async with connect(remote_settings(), "dlq") as clients:
         store = await clients.open_store()
         count = await _print_found(store, chosen, json)
@@ -107,21 +112,28 @@ async def list_(
             print_stderr(
                 f"cannot check with the broker whether dlq-reaper is updating this list: {str(error) or 'no response'}"
             )
+    return 0
 
 
 @dlq.command()
 @in_loop
 async def show(
+    context: typer.Context,
     id: Id,  # noqa: A002
     raw: Annotated[bool, typer.Option("--raw", help="Print only the raw bytes of the body.")] = False,
     history: Annotated[
         bool, typer.Option("--history", help="Include the dead letter's history. This reads the whole stream.")
     ] = False,
+    site: AtSite = None,
     json: Json = False,
 ) -> int:
     """Show a dead letter's reason, origin, times, traceback and body.
 
     Exits 1 if the body is no longer available."""
+    if site and raw:
+        raise ConfigError("--raw cannot be combined with --site, which prints only text; use --json")
+    if site:
+        return await run_at_site(context, site)
     async with _operator(remote_settings()) as operator:
         entry = await operator.get(id)
         dead_letter = None
@@ -147,6 +159,7 @@ async def show(
 
 @dlq.command()
 def replay(
+    context: typer.Context,
     ids: Ids = None,
     everything: AllOption = False,
     reason: ReasonFilter = None,
@@ -163,6 +176,7 @@ def replay(
         ),
     ] = False,
     dry_run: DryRun = False,
+    site: AtSite = None,
     json: Json = False,
 ) -> None:
     """Republish dead letters to their original queues. Replaying a flow step resumes its flow.
@@ -170,6 +184,8 @@ def replay(
     Exits 1 if a message cannot be published. If the command is interrupted, run it again to continue."""
     states = "all" if again else "parked"
     chosen = select("replay", ids, everything, reason, task, queue, older_than, newer_than, state=states, limit=limit)
+    if site:
+        run_main(lambda: run_at_site(context, site))
     settings = remote_settings()
     if dry_run:
         run_main(lambda: _dry_run(settings, chosen, "replayed", json))

@@ -150,6 +150,10 @@ def up(
         str | None,
         typer.Option("--join", metavar="TOKEN", help="Run as an edge site, with a token from `site add` or its file."),
     ] = None,
+    releases: Annotated[
+        str | None,
+        typer.Option("--releases", metavar="DIR", help="Let the center deploy code to this site, and keep it in DIR."),
+    ] = None,
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="The node name. Defaults to the host name.")
     ] = None,
@@ -172,7 +176,8 @@ def up(
     if data is not None and memory:
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
 
-    options = {**_capacity(cpu, memory_mb, concurrency, processes), "uplink.token": token, "node.name": name}
+    site = {"uplink.token": token, "uplink.releases": releases, "node.name": name}
+    options = {**_capacity(cpu, memory_mb, concurrency, processes), **site}
     targets = with_celery(services, celery, queues, pool, no_beat)
     command = WorkerCommand("up", targets, imports, options, labels, tier, reload)
     start_up(command, ServerOptions(data, memory, sync, address), print_unit_file=service_file)

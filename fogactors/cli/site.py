@@ -1,4 +1,4 @@
-"""The `fogactors site` commands, which enroll and show the edge sites of a center."""
+"""The `fogactors site` commands, which enroll, update and show the edge sites of a center."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 from msgspec.structs import replace
@@ -16,21 +16,32 @@ from msgspec.structs import replace
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, in_loop, print_json, print_result, remote_settings, remote_store
 from fogactors.cli.nodes import ago
-from fogactors.errors import StoreUnavailable
+from fogactors.cli.site_releases import deploy, rollback
+from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.ops import enrollment
-from fogactors.ops.formats import backlog_text, count_of, offloaded_text
+from fogactors.ops.formats import backlog_text, count_of, offloaded_text, transfer_text
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
+from fogactors.ops.releases.fleet import SiteRelease
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.token import decode_token
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
-from fogactors.store.sites import Enrollment
+from fogactors.store.sites import MAX_RATE, MAX_UPLOAD_MB, Enrollment
 from fogactors.wire.messages import NodeState, SiteReport
+from fogactors.wire.releases import ReleaseOrder
 from fogactors.wire.url import join_address
 
-site = typer.Typer(help="Enroll, revoke and inspect edge sites.", no_args_is_help=True)
+site = typer.Typer(help="Enroll, update, revoke and inspect edge sites.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(help="The name of the site.")]
+
+
+class _SiteView(NamedTuple):
+    """Everything that the center knows about a site."""
+
+    enrollment: Enrollment
+    release: SiteRelease
+    report: SiteReport | None
 
 
 def _repeated(option: str, metavar: str, text: str) -> Any:
@@ -41,6 +52,16 @@ Runs = Annotated[list[str] | None, _repeated("--runs", "SERVICE", "Let the site 
 Submits = Annotated[list[str] | None, _repeated("--submits", "SERVICE", "Let the site use this central service.")]
 Publishes = Annotated[list[str] | None, _repeated("--publishes", "PATTERN", "Let the site publish these events.")]
 Labels = Annotated[list[str] | None, _repeated("--label", "LABEL", "Let `submit_each` select the site by this label.")]
+MaxRate = Annotated[
+    int | None,
+    typer.Option("--max-rate", min=1, metavar="N", help=f"Accept N messages per second; by default {MAX_RATE}."),
+]
+MaxUpload = Annotated[
+    float | None,
+    typer.Option(
+        "--max-upload-mb", min=0.01, metavar="MIB", help=f"Accept MIB per second; by default {MAX_UPLOAD_MB:g}."
+    ),
+]
 Addresses = Annotated[
     list[str] | None, _repeated("--address", "HOST:PORT", "The broker's address as the site sees it.")
 ]
@@ -54,13 +75,15 @@ async def add(
     submits: Submits = None,
     publishes: Publishes = None,
     labels: Labels = None,
+    max_rate: MaxRate = None,
+    max_upload_mb: MaxUpload = None,
     addresses: Addresses = None,
     json: Json = False,
 ) -> None:
     """Enroll a site, and print its token for `fogactors up --join`."""
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
     async with _open_clients() as clients:
-        token = await enrollment.add_site(clients, name, addresses or (), **grants)
+        token = await enrollment.add_site(clients, name, addresses or (), **grants, **_quota(max_rate, max_upload_mb))
         _print_token(name, token, json)
     if not (runs or submits or publishes):
         print_stderr("the site cannot use any service yet; see `fogactors site update --help`")
@@ -74,21 +97,23 @@ async def update(
     submits: Submits = None,
     publishes: Publishes = None,
     labels: Labels = None,
+    max_rate: MaxRate = None,
+    max_upload_mb: MaxUpload = None,
     json: Json = False,
 ) -> None:
-    """Change a site's grants and labels. Its token stays valid.
+    """Change a site's grants, labels and quota. Its token stays valid.
 
     Each option replaces its previous values. To remove all of them, pass an empty string."""
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
     async with _open_clients() as clients:
         previous = await enrollment.find_site(clients, name)
-        updated = enrollment.checked(replace(previous, **grants))
+        updated = enrollment.checked(replace(previous, **grants, **_quota(max_rate, max_upload_mb)))
         await clients.store.sites.write(updated)
     for key, values in grants.items():
         removed = [value for value in getattr(previous, key) if value not in values]
         if removed:
             print_stderr(f"removed from {key}: {', '.join(removed)}; to keep a value, repeat it in the command")
-    print_result(json, {"name": name, **_granted(updated)}, *_grant_lines(updated))
+    print_result(json, {"name": name, **_enrollment_json(updated)}, *_grant_lines(updated))
 
 
 @site.command()
@@ -121,18 +146,22 @@ async def repair(json: Json = False) -> None:
     print_result(json, {"sites": names}, f"declared the queues of {count_of(len(names), 'site')}")
 
 
+site.command()(deploy)
+site.command()(rollback)
+
+
 @site.command("list")
 @in_loop
 async def list_sites(json: Json = False) -> None:
-    """List the sites with their versions, backlogs and problems."""
+    """List the sites with their releases, backlogs and problems."""
     sites, now = await _read_sites()
     if json:
-        print_json([_as_json(enrolled, node, report) for enrolled, node, report in sites.values()])
+        print_json([_as_json(view) for view in sites.values()])
     elif not sites:
         print_stderr("no edge site is enrolled; add one with `fogactors site add NAME`")
     else:
-        rows = [_cells(enrolled, node, report, now) for enrolled, node, report in sites.values()]
-        table = PlainTable(*rows[0], wrapped=("backlog", "problems"))
+        rows = [_cells(view, now) for view in sites.values()]
+        table = PlainTable(*rows[0], wrapped=("release", "backlog", "problems"))
         for row in rows:
             table.add_row(*row.values())
         create_console().print(table)
@@ -145,22 +174,27 @@ async def show(name: Name, json: Json = False) -> None:
     async with _open_clients() as clients:
         await enrollment.find_site(clients, name)
     sites, now = await _read_sites()
-    enrolled, node, report = sites[name]
-    uplink = node.uplink if node else None
+    view = sites[name]
+    enrolled, release, report = view
+    uplink = release.uplink
 
-    lines = [f"{label:<9} {text}" for label, text in _cells(enrolled, node, report, now).items()]
+    lines = [f"{label:<9} {text}" for label, text in _cells(view, now).items()]
     lines += _grant_lines(enrolled)
     if offloaded := offloaded_text(uplink):
         lines.append(f"offloaded {offloaded} tasks")
-    if uplink and uplink.error:
+    lines += [f"transfer  {transfer_text(transfer)}" for transfer in uplink.transfers]
+    if uplink.error:
         lines += ["", uplink.error]
     if report:
         for problem in report.problems:
             lines += ["", f"{problem.code}: {problem.summary}", f"  {problem.impact}"]
         for failure in report.failures:
-            lines += ["", f"{failure.name} ({failure.id}) failed {ago(failure.at, now)}: {failure.error}"]
+            if failure.id:
+                lines += ["", f"{failure.name} ({failure.id}) failed {ago(failure.at, now)}: {failure.error}"]
+            else:
+                lines += ["", f"{failure.name} has failed: {failure.error}"]
             lines += [f"  {line}" for line in failure.traceback.splitlines()]
-    print_result(json, _as_json(enrolled, node, report), *lines)
+    print_result(json, _as_json(view), *lines)
 
 
 @asynccontextmanager
@@ -173,12 +207,22 @@ def _grants(**options: list[str] | None) -> dict[str, Any]:
     return {key: tuple(dict.fromkeys(filter(None, values))) for key, values in options.items() if values}
 
 
+def _quota(max_rate: int | None, max_upload_mb: float | None) -> dict[str, Any]:
+    options = {"max_rate": max_rate, "max_upload_mb": max_upload_mb}
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def _enrollment_json(enrolled: Enrollment) -> dict[str, Any]:
+    return _granted(enrolled) | _quota(enrolled.max_rate, enrolled.max_upload_mb)
+
+
 def _granted(enrolled: Enrollment) -> dict[str, tuple[str, ...]]:
     return {key: getattr(enrolled, key) for key in ("runs", "submits", "publishes", "labels")}
 
 
 def _grant_lines(enrolled: Enrollment) -> list[str]:
-    return [f"{key:<9} {', '.join(values) or 'none'}" for key, values in _granted(enrolled).items()]
+    lines = [f"{key:<9} {', '.join(values) or 'none'}" for key, values in _granted(enrolled).items()]
+    return [*lines, f"quota     {enrolled.max_rate:,} messages and {enrolled.max_upload_mb:g} MiB per second"]
 
 
 def _protect_output() -> None:
@@ -206,8 +250,8 @@ def _print_token(name: str, token: str, json: bool) -> None:
         print_stderr(f"this address works only on this machine; if the site is on another machine, run `{fix}`")
 
 
-async def _read_sites() -> tuple[dict[str, tuple[Enrollment, NodeState | None, SiteReport | None]], datetime]:
-    """Return each site's enrollment, state and report by name, and the store's time."""
+async def _read_sites() -> tuple[dict[str, _SiteView], datetime]:
+    """Return the view of each site by name, and the store's time."""
     async with remote_store("site") as store:
         beats = await store.heartbeats()
         enrolled = await store.sites.read()
@@ -217,11 +261,19 @@ async def _read_sites() -> tuple[dict[str, tuple[Enrollment, NodeState | None, S
         reports = await store.nodes.reports(list(nodes))
         for name, count in shared_names(beats).items():
             print_stderr(f"{count} running machines have the token of {name}; run `fogactors site add` for each")
-        sites = {name: (record, nodes.get(name), reports.get(name)) for name, record in enrolled.items()}
+        orders: dict[str, ReleaseOrder] = {}
+        with suppress(StoreRejected):  # Only operators may read the orders.
+            orders = await store.sites.orders()
+        sites = {
+            name: _SiteView(record, SiteRelease(name, nodes.get(name), orders.get(name)), reports.get(name))
+            for name, record in enrolled.items()
+        }
         return sites, store.clock.now()
 
 
-def _cells(enrolled: Enrollment, node: NodeState | None, report: SiteReport | None, now: datetime) -> dict[str, str]:
+def _cells(view: _SiteView, now: datetime) -> dict[str, str]:
+    enrolled, release, report = view
+    node = release.node
     contact = "unknown"
     backlog = "unknown"
     version = "unknown"
@@ -232,6 +284,10 @@ def _cells(enrolled: Enrollment, node: NodeState | None, report: SiteReport | No
         backlog = backlog_text(node.uplink)
         if node.uplink.error:
             problems.append("forwarding paused")
+        if node.uplink.is_throttled:
+            problems.append("over its quota")
+        if node.uplink.application_error:
+            problems.append("application failed")
     if report:
         version = report.version or version
         problems += dict.fromkeys(problem.code for problem in report.problems)
@@ -242,19 +298,33 @@ def _cells(enrolled: Enrollment, node: NodeState | None, report: SiteReport | No
         "state": _state(node),
         "contact": contact,
         "version": version,
+        "release": release.describe(),
         "backlog": backlog,
         "problems": ", ".join(problems) or "none",
     }
 
 
-def _as_json(enrolled: Enrollment, node: NodeState | None, report: SiteReport | None) -> dict[str, Any]:
-    row: dict[str, Any] = {"name": enrolled.name, "state": _state(node)}
+def _as_json(view: _SiteView) -> dict[str, Any]:
+    enrolled, release, report = view
+    node = release.node
+    row: dict[str, Any] = {"name": enrolled.name, "state": _state(node), "release": _release_json(release)}
     row |= dict.fromkeys(("contact", "uplink", "version", "problems", "failures"))
     if node:
         row |= {"contact": node.at, "uplink": node.uplink}
     if report:
         row |= {"version": report.version, "problems": report.problems, "failures": report.failures}
-    return row | _granted(enrolled)
+    return row | _enrollment_json(enrolled)
+
+
+def _release_json(release: SiteRelease) -> dict[str, Any]:
+    status = release.status
+    return {
+        "current": status.current if status else None,
+        "previous": status.previous if status else None,
+        "desired": release.order.release if release.order else None,
+        "state": release.state if release.order else None,
+        "error": status.error if status else "",
+    }
 
 
 def _state(node: NodeState | None) -> str:

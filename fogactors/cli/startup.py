@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import run_main, state, with_discovered
 from fogactors.cli.workers import Application, WorkerCommand
+from fogactors.core.scopes import background
 from fogactors.edge.gateway import start_gateway
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.embedded.journal import Journal
@@ -32,7 +33,7 @@ from fogactors.features.schedules.store import service_of
 from fogactors.roles.registry import CONSOLE, ROLES, UP
 from fogactors.runtime.boot import print_stderr, with_exit_deadline
 from fogactors.runtime.config.cluster import follow_settings
-from fogactors.runtime.config.settings import DEFAULT_FILE, Settings, updated
+from fogactors.runtime.config.settings import DEFAULT_FILE, Settings, center_settings, updated
 from fogactors.runtime.config.tables import UplinkSettings
 from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.instance import INSTANCE_FILE
@@ -44,6 +45,7 @@ from fogactors.runtime.unit import unit_file
 from fogactors.wire.url import join_address
 
 if TYPE_CHECKING:
+    from fogactors.edge.application import SiteApplication
     from fogactors.edge.site import Site
 
 WORKERS_START_S: Final = 5.0
@@ -166,15 +168,17 @@ def start_up(command: WorkerCommand, options: ServerOptions, *, print_unit_file:
         settings = command.settings()
         command.check_tiers(settings)
         _check_server_options(settings, options)
+        if settings.uplink.releases:
+            _check_releases(settings, command)
         if print_unit_file:
             print(unit_file(sys.argv[1:], application.stop_s(settings)), end="")
             return
 
-        if application.is_broken:
+        if application.is_broken and command.reloads:
             # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
             # The services are unknown, so an uplink would wrongly forward their tasks to the center.
             settings = replace(settings, uplink=UplinkSettings())
-        else:
+        elif not application.is_broken:
             _warn_about_schedules(settings, application.services)
         settings = updated(settings, {"tasks.modules": ()})  # Only the worker processes import the application.
         run_main(lambda: with_exit_deadline(_open_storage_and_serve(settings, application, options)))
@@ -200,19 +204,23 @@ async def _serve_up(
 ) -> int:
     """Run `up`. There is no `journal` with `--memory`, and neither a journal nor an `endpoint` with RabbitMQ."""
     events = start_logging(settings, "up")
-    workers = application.workers(settings)
+    site_application = None
+    if journal is not None and settings.uplink.token:
+        site_application = application.at_site(settings, journal)
+    workers = None if site_application else application.workers(settings)
     async with MainProcess.open(settings, "up", _UP_ROLES, events, application.stop_s(settings)) as process:
         program = await process.start_roles(journal)
 
         site = None
+        services = site_application.services if site_application else application.services
         if journal is not None and settings.uplink.token:
-            site = await process.enter(_uplink(program, journal, application.services))
+            site = await process.enter(_uplink(program, journal, services, site_application))
         else:
             await process.start_background(partial(start_gateway, program))
 
         reachable = settings
         if endpoint is not None:
-            reachable = await process.enter(_share_servers(program, endpoint, application.services))
+            reachable = await process.enter(_share_servers(program, endpoint, services))
 
         await process.start_store_check(program)
         if journal is not None:
@@ -220,12 +228,12 @@ async def _serve_up(
         await process.enter(_console(program, reachable, is_guest=True))
 
         # Limit the wait, so that a worker that cannot open a resource does not delay the broker's clients.
-        await process.start_workers(workers, reachable, WORKERS_START_S)
+        await process.start_workers(site_application or workers, reachable, WORKERS_START_S)
         if settings.metrics.port:
             await process.start_background(partial(_watch_problems, program, reachable))
         if site is not None:
             # The workers have started, so the first report does not list them as missing.
-            await process.start_background(partial(_report_to_center, reachable, site, application))
+            await process.start_background(partial(_serve_operators, reachable, site, application))
         elif workers is None and endpoint is not None and not application.is_broken:
             print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
 
@@ -243,6 +251,22 @@ def _check_server_options(settings: Settings, options: ServerOptions) -> None:
     if settings.uplink.token and (options.in_memory or not settings.bus.is_embedded):
         conflict = "--memory" if options.in_memory else "[bus] url"
         raise ConfigError(f"an edge site keeps its backlog in the embedded broker's data directory; remove {conflict}")
+
+
+def _check_releases(settings: Settings, command: WorkerCommand) -> None:
+    """Raise `ConfigError` if a command that has `--releases` cannot accept any."""
+    if not settings.uplink.token:
+        raise ConfigError("--releases applies only to an edge site; add --join TOKEN")
+    if command.reloads or not (command.services or settings.tasks.modules):
+        raise ConfigError("--releases needs a service to run, such as edge:site, and cannot be combined with --reload")
+    center = parse_hosts(center_settings(settings).bus.url)
+    if center.scheme != "amqps" or dict(center.options).get("no_verify_ssl", "0") != "0":
+        raise ConfigError(
+            "--releases requires TLS, but the token connects without it; enable TLS at the center, and get a new token "
+            "with `fogactors site rotate`"
+        )
+    if find_spec("pip") is None:
+        raise ConfigError("--releases requires pip 22.3 or later in the environment of fogactors; install it")
 
 
 def _warn_about_schedules(settings: Settings, services: Sequence[str]) -> None:
@@ -269,20 +293,27 @@ def _warn_about_backlog(journal: Journal, services: Sequence[str]) -> None:
         )
 
 
-async def _report_to_center(settings: Settings, site: Site, application: Application) -> None:
+async def _serve_operators(settings: Settings, site: Site, application: Application) -> None:
+    """Send a site's reports to the center, and handle its operators' inquiries and releases."""
     from fogactors.ops.sites import send_reports  # Only an edge site needs this module.
 
     version = application.manifest.version if application.manifest else ""
-    await send_reports(settings, site.uplink, version)
+    async with background(partial(site.management.run, settings.bus.url, state.config)):
+        await send_reports(settings, site.uplink, site.management, version)
 
 
 @asynccontextmanager
-async def _uplink(program: Program, journal: Journal, services: tuple[str, ...]) -> AsyncGenerator[Site]:
+async def _uplink(
+    program: Program, journal: Journal, services: tuple[str, ...], application: SiteApplication | None
+) -> AsyncGenerator[Site]:
     # Only an edge site needs these modules.
     from fogactors.edge.site import Site
     from fogactors.service.client.offload import open_delivery
 
-    async with open_delivery(program.settings) as deliver, Site.start(program, journal, services, deliver) as site:
+    async with (
+        open_delivery(program.settings) as deliver,
+        Site.start(program, journal, services, deliver, application) as site,
+    ):
         center = parse_hosts(site.uplink.settings.bus.url)
         local = ", ".join(sorted(site.services)) or "none"
         address = ", ".join(join_address(*host) for host in center.hosts)

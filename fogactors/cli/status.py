@@ -15,12 +15,14 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
+from fogactors.cli.inquiries import AtSite, run_at_site
 from fogactors.cli.nodes import heartbeat_table, node_table
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.ops.formats import count_of, memory_text, size_text
 from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, read_status
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.observe.terminal import create_console
 from fogactors.store.replication import Member
 from fogactors.util.text import printable
@@ -32,12 +34,19 @@ WATCH_S: Final = 2.0
 
 @in_loop
 async def status(
+    context: typer.Context,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until interrupted.")] = False,
+    site: AtSite = None,
     json: Json = False,
 ) -> int:
     """Show system health and suggested fixes.
 
     Covers the broker, store, nodes, processes and queues. Exits 1 if a problem needs attention, and 0 otherwise."""
+    if site:
+        code = await run_at_site(context, site)
+        if code == EXIT_PROBLEM and not json:
+            print_stderr(f"these problems are at site {site}; run the suggested commands there, or add --site {site}")
+        return code
     settings = remote_settings()
     snapshot = await read_status(settings)
     if watch and not json and sys.stdout.isatty():

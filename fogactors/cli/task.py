@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from fogactors.bus.commands import CommandClient
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, remote_settings, run_main
+from fogactors.cli.inquiries import AtSite, run_at_site
 from fogactors.edge.client import SiteTracker
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError, WireError
 from fogactors.features.client import CLIENT_HOOKS
@@ -63,6 +64,7 @@ TaskId = Annotated[str, typer.Argument(metavar="ID", help="The ID of a task.")]
 @task.command("list")
 @in_loop
 async def list_tasks(
+    context: typer.Context,
     words: Annotated[
         list[str] | None,
         typer.Argument(
@@ -80,11 +82,14 @@ async def list_tasks(
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=1, max=MAX_LIMIT, help="The maximum number of tasks to list.")
     ] = ROWS,
+    site: AtSite = None,
     json: Json = False,
-) -> None:
+) -> int:
     """List the running tasks, or search the history.
 
     Running tasks are listed oldest first. With any search option, the most recently updated tasks come first."""
+    if site:
+        return await run_at_site(context, site)
     text = " ".join(words or ())[:_SEARCH_CHARS]
     wanted = task_filter(name, state, since, until, text)
     is_search = wanted != TaskFilter()
@@ -103,6 +108,7 @@ async def list_tasks(
         print_stderr("no task in the history matches")
     else:
         print_stderr("no tasks are running; for earlier tasks, use --since 1h")
+    return 0
 
 
 def _print_tasks(rows: list[dict[str, Any]], total: int) -> None:
@@ -182,21 +188,26 @@ async def _tracker() -> AsyncGenerator[Tracker]:
 @task.command("status")
 @in_loop
 async def show_status(
+    context: typer.Context,
     id: Annotated[str, typer.Argument(metavar="ID", help="The ID of a task or flow.")],  # noqa: A002
+    site: AtSite = None,
     json: Json = False,
-) -> None:
+) -> int:
     """Show a task's status: finished, running, scheduled, queued or unknown.
 
     For a running task, the output includes the worker and the start time. For a failed task, it includes the error."""
+    if site:
+        return await run_at_site(context, site)
     async with _tracker() as tracker:
         status = await tracker.where(id)
     print_result(json, status, _describe_status(status))
     if json:
-        return
+        return 0
     if id.endswith(FLOW) and status.state in ("running", "failed"):
         print_stderr(f"for its steps and their errors, run `fogactors flow show {id}`")
     elif status.state in ("failed", "worker_lost"):
         print_stderr(f"for its traceback and arguments, run `fogactors dlq show {status.task_id}`")
+    return 0
 
 
 def _describe_status(status: TaskStatus) -> str:
@@ -304,8 +315,10 @@ class _OutputReader:
 @task.command()
 @in_loop
 async def logs(
+    context: typer.Context,
     id: TaskId,  # noqa: A002
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new output until the task finishes.")] = False,
+    site: AtSite = None,
     json: Json = False,
 ) -> int:
     """Show the end of what each attempt of a task has printed and logged.
@@ -313,6 +326,8 @@ async def logs(
     Exits 1 if the task is neither running nor in the history."""
     if follow and json:
         raise ConfigError("--follow cannot be combined with --json")
+    if site:
+        return await run_at_site(context, site)
 
     shown: dict[object, int] = {}
     async with connect(remote_settings(), "logs") as clients:
@@ -387,10 +402,12 @@ def _print_new(attempts: Sequence[AttemptOutput], shown: dict[object, int], foll
 
 @task.command()
 @in_loop
-async def stack(id: TaskId, json: Json = False) -> int:  # noqa: A002
+async def stack(context: typer.Context, id: TaskId, site: AtSite = None, json: Json = False) -> int:  # noqa: A002
     """Show the stack of a running task, with the innermost call last.
 
     Exits 1 if no worker reports that it is running the task."""
+    if site:
+        return await run_at_site(context, site)
     async with connect(remote_settings(), "stack") as clients:
         bus = await clients.open_bus()
         redactor = Redactor(clients.settings.console.hide)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import importlib
+import math
 import os
 import socket
 import sys
 import time
 from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
@@ -22,12 +23,14 @@ from fogactors.bus.connect import sharing_connections
 from fogactors.cli.application import find_service
 from fogactors.cli.celery import TARGET, load_worker, module_of
 from fogactors.cli.common import checked, load_settings, run_main, state
-from fogactors.core.scopes import background
+from fogactors.core.scopes import background, move_on_when
+from fogactors.embedded.journal import Journal
 from fogactors.errors import ConfigError, StoppedAtBoot
 from fogactors.roles import tier_executor
 from fogactors.roles.health import Health
 from fogactors.runtime.boot import RESTART, Stopping, print_stderr, restart_command, retry_start, with_exit_deadline
 from fogactors.runtime.config.settings import Settings, updated
+from fogactors.runtime.config.tables import UplinkSettings
 from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.hangup import ignore_hangups
 from fogactors.runtime.process import hide_memory
@@ -35,27 +38,34 @@ from fogactors.runtime.program import Program
 from fogactors.runtime.reload import DRAIN_S, SourceWatcher
 from fogactors.runtime.sizing import plan_processes
 from fogactors.runtime.startup import check_store, start_logging
-from fogactors.runtime.workers.child import ParentLink
-from fogactors.runtime.workers.messages import Manifest
-from fogactors.runtime.workers.parent import EXIT_MARGIN_S, ForkServer, Workers, load
+from fogactors.runtime.workers.child import ParentLink, receive_import_request, reporting_errors
+from fogactors.runtime.workers.messages import ImportRequest, Manifest
+from fogactors.runtime.workers.parent import EXIT_MARGIN_S, ForkServer, ImportedProcess, ImportFailed, Workers, load
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
 from fogactors.service.worker import serve
 from fogactors.tasks.output import capture_output
 from fogactors.tasks.placement import LABEL
-from fogactors.tasks.process.forked import ForkedProcess
 from fogactors.tasks.process.setup import preload
-from fogactors.tasks.resources import opened
+from fogactors.tasks.release_files import FILES_DIR
+from fogactors.tasks.resources import ProcessResources, opened
 from fogactors.tasks.slot import output_sink
 from fogactors.tasks.task import default_registry
 from fogactors.util.timings import DEFAULT_TIMINGS
+from fogactors.wire.calls import reason
+from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.url import is_redis_url
 
 if TYPE_CHECKING:
     import io
 
+    from fogactors.edge.application import SiteApplication
+
 Options = Mapping[str, str | None]
 """Settings from the command line or from a service, by dotted key."""
+
+SITE_IMPORT_S: Final = 30.0
+"""The time in seconds for which an edge site waits for the import before it starts without its application."""
 
 _SHARED_MODULES: Final = ("uvloop", "fogactors.bus.amqp.bus", "fogactors.service.link")
 """The modules that every worker process imports late. The parent imports them first, so that their memory is shared."""
@@ -113,16 +123,16 @@ class Application:
     """The parent's view of the application, which only the worker processes import. Create one with `load`.
 
     Attributes:
-        manifest: The description of the application, or `None` if there is none or it cannot be imported.
-        is_broken: True if the application cannot be imported. This is an error unless the command has `--reload`.
+        first: The process that has imported the application, or `None` if there is none or it cannot be imported.
+        error: The reason why it cannot be imported. This stops the command, except at an edge site or with `--reload`.
     """
 
     _command: WorkerCommand
     _server: ForkServer | None = None
-    _first: ForkedProcess | None = None
     _watcher: SourceWatcher | None = None
-    manifest: Manifest | None = None
-    is_broken: bool = False
+    _request: ImportRequest = field(default_factory=ImportRequest)
+    first: ImportedProcess | None = None
+    error: ErrorInfo | None = None
 
     @classmethod
     @contextmanager
@@ -155,25 +165,44 @@ class Application:
         if self._server is None:
             return
 
-        self._first, self.manifest = anyio.run(load, self._server)
-        if self.manifest is not None:
-            os.environ.update(self.manifest.environment)
-        elif command.reloads:
-            self.is_broken = True
-            if command.name == "up":
-                print_stderr("running without workers, and waiting for a change")
-            else:
-                print_stderr("waiting for a change")
+        site = _site_settings(command)
+        if site is not None and site.releases:
+            from fogactors.edge.releases.folder import ReleaseFolder  # Only an edge site needs this module.
+
+            self._request = ImportRequest(ReleaseFolder(Path(site.releases)).current_directory)
+        timeout_s = math.inf if site is None else SITE_IMPORT_S
+        try:
+            self.first = anyio.run(load, self._server, self._request, timeout_s)
+        except ImportFailed as failure:
+            self.error = failure.error
+            if site is None:
+                self._handle_failed_import(failure)
         else:
-            code = self._first.returncode or 1
-            if code > 0:
-                raise typer.Exit(code)  # The process has printed the error.
-            raise ConfigError(f"the worker process {self._first.describe_exit()} while importing the application")
+            os.environ.update(self.first.manifest.environment)
+
+    def _handle_failed_import(self, failure: ImportFailed) -> None:
+        if not self._command.reloads:
+            if failure.exit_code > 0:
+                raise typer.Exit(failure.exit_code)  # The process has printed the error.
+            raise ConfigError(str(failure))
+        if self._command.name == "up":
+            print_stderr("running without workers, and waiting for a change")
+        else:
+            print_stderr("waiting for a change")
 
     def _close(self) -> None:
-        for resource in (self._watcher, self._first, self._server):
+        process = self.first.process if self.first else None
+        for resource in (self._watcher, process, self._server):
             if resource is not None:
                 resource.close()
+
+    @property
+    def manifest(self) -> Manifest | None:
+        return self.first.manifest if self.first else None
+
+    @property
+    def is_broken(self) -> bool:
+        return self.error is not None
 
     @property
     def services(self) -> tuple[str, ...]:
@@ -188,12 +217,26 @@ class Application:
 
     def workers(self, settings: Settings) -> Workers | None:
         """Print the capacity, and return the worker processes, or `None` if there is nothing to run."""
-        if self.manifest is None or self._server is None or self._first is None:
+        if self.first is None or self._server is None:
             return None
+        return self._create_workers(self._server, settings, self.first)
+
+    def at_site(self, settings: Settings, journal: Journal) -> SiteApplication | None:
+        """Return the worker processes of an edge site, or `None` if it has no application or has `--reload`."""
+        from fogactors.edge.application import SiteApplication  # Only an edge site needs this module.
+
+        if self._server is None or self._command.reloads:
+            return None
+        create = partial(self._create_workers, self._server, settings, persists=True)
+        return SiteApplication(self._server, create, journal, settings, self._request, self.first, self.error)
+
+    def _create_workers(
+        self, server: ForkServer, settings: Settings, first: ImportedProcess, *, persists: bool = False
+    ) -> Workers:
         tier = self._command.largest_tier(settings)
         reloads = self._command.reloads
-        shares, local = plan_processes(settings, self.manifest, tier, reloads=reloads)
-        return Workers(self._server, self._first, self.manifest, settings, shares, local, reloads=reloads)
+        shares, local = plan_processes(settings, first.manifest, tier, reloads=reloads)
+        return Workers(server, first, settings, shares, local, reloads=reloads, persists=persists)
 
     async def reload(self, workers: Workers | None, stopping: Stopping) -> None:
         """With `--reload`, replace the worker processes whenever a file changes."""
@@ -210,6 +253,17 @@ class Application:
         async with background(stopping.watch_signals, partial(self.reload, None, stopping)):
             await stopping.event.wait()
         return stopping.finish()
+
+
+def _site_settings(command: WorkerCommand) -> UplinkSettings | None:
+    """Return the `[uplink]` settings if the command starts an edge site that must outlive its application."""
+    if command.name != "up" or command.reloads:
+        return None
+    with suppress(ConfigError):  # The application may complete the settings by setting environment variables.
+        uplink = command.settings().uplink
+        if uplink.token:
+            return uplink
+    return None
 
 
 def _start_fork_server(command: WorkerCommand) -> ForkServer | None:
@@ -242,11 +296,16 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     if hasattr(sys.stdout, "reconfigure"):  # Output to a file would otherwise be lost if the process is killed.
         cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
 
-    targets = _targets(command)
-    services = [_load_service(command, target) for target in targets]
-    if command.name == "up":
-        _check_services(services)
-    settings = _import_tasks(command, targets, services)
+    request = receive_import_request(parent)
+    with reporting_errors(parent):
+        _select_release(request.release)
+        targets = _targets(command)
+        services = [_load_service(command, target) for target in targets]
+        if command.name == "up":
+            _check_services(services)
+        settings = _import_tasks(command, targets, services)
+        if request.checks_resources:
+            _check_child_resources(services)
 
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     if command.name == "up":
@@ -260,7 +319,33 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     settings = updated(settings, {"tasks.process_start_timeout_s": start_s})
     link = ParentLink(parent, manifest)
     settings = _with_assignment(settings, link)
-    run_main(lambda: with_exit_deadline(_serve(command, settings, services, has_bare, link, manifest.stop_s)))
+
+    async def serve_and_report() -> int:
+        with reporting_errors(parent):
+            return await _serve(command, settings, services, has_bare, link, manifest.stop_s)
+
+    run_main(lambda: with_exit_deadline(serve_and_report()))
+
+
+def _select_release(directory: str) -> None:
+    """Prepare to import an edge site's release, or the installed code if `directory` is empty."""
+    os.environ.pop(FILES_DIR, None)
+    if directory:
+        from fogactors.edge.releases.folder import activate  # Only an edge site needs this module.
+
+        activate(Path(directory))
+
+
+def _check_child_resources(services: Sequence[Service]) -> None:
+    """Open and close the resources that would otherwise be opened only by the first task that needs them."""
+    with ExitStack() as stack:
+        resources = ProcessResources(stack)
+        for service in services:
+            for resource in service.internals.child_resources:
+                try:
+                    resources.get(resource)
+                except Exception as error:
+                    raise ConfigError(f"cannot open resource {resource.name}: {reason(error)}") from error
 
 
 def _targets(command: WorkerCommand) -> tuple[str, ...]:
@@ -313,6 +398,7 @@ def _describe(
         stop_s=shutdown_timeout_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
         version=version,
+        has_child_resources=any(service.internals.child_resources for service in services),
     )
 
 
@@ -384,7 +470,7 @@ async def _serve(
     is_up = command.name == "up"
     tier = command.largest_tier(settings)
 
-    # Several services are added after startup, so that a resource that does not open delays only its own service.
+    # Several services are added after startup, so that a resource that is slow to open delays only its own service.
     if len(services) == 1 and not has_bare:
         sole = services[0]
         sole_name = sole.name
@@ -435,7 +521,8 @@ async def _serve(
         ):
             yield program
 
-    async with background(stopping.obey_parent), link.connected(health), AsyncExitStack() as stack:
+    resources = [resource for service in services for resource in service.internals.resources]
+    async with background(stopping.obey_parent), link.connected(health, events, resources), AsyncExitStack() as stack:
         stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
         await stack.enter_async_context(hosting(settings, services, state.config))
         if sole is not None:
@@ -468,10 +555,13 @@ async def _run_services(
                         opened(service.internals.resources, retry_open=True, stop=stopping.event)
                     )
                     await stack.enter_async_context(serve(service, program, program.settings.store.url))
+                started.set()
+                async with move_on_when(stopping.event.wait):
+                    for resource in service.internals.resources:
+                        await resource.wait_until_started()
                 announces = (is_up or link.assignment.is_reload) and link.part.number == 1
                 if announces and not stopping.event.is_set():
                     print_stderr(f"worker-{service.name} is up")
-                started.set()
                 await stopping.event.wait()
         started.set()
 

@@ -13,5 +13,7 @@ Start reading at `protocol`, then `site`.
 | `forwarder`, `sender` | The selection and delivery of the next batch of those messages |
 | `inbox` | The center's tasks for the site, and the results of the site's tasks |
 | `offload` | The transfer of local tasks to the center when the site is busy |
+| `application` | The worker processes, which the site restarts and replaces without stopping |
+| `management`, `inquiries`, `releases` | The commands and the releases that operators send to the site |
 | `client`, `relay` | The clients of central services, and their server in `fogactors up` |
 """

@@ -81,8 +81,6 @@ class Backlog:
         self._first_deadline = math.inf
         self.is_forwarded = lru_cache(MAX_CACHED_NAMES)(partial(_is_forwarded, local))
 
-        # `count_stranded` reads this entry if the site later starts without an uplink.
-        journal.put("uplink", "local services", msgspec.json.encode(sorted(local)))
         self._declare_event_queue()
         broker.admit = self._admit
 
@@ -234,6 +232,19 @@ def _is_forwarded(local: Collection[str], queue: str) -> bool:
     return not any(f"{service}.".startswith(f"{name}.") for name in local)
 
 
+def save_local_services(journal: Journal, names: Collection[str]) -> None:
+    """Record which services run at the site, in case it later starts without its application or its uplink."""
+    journal.put("uplink", "local services", msgspec.json.encode(sorted(names)))
+
+
+def saved_local_services(journal: Journal) -> list[str] | None:
+    """Return the names that `save_local_services` has recorded, or `None` if there are none."""
+    saved = journal.entries.get("uplink", {}).get("local services")
+    if saved is None:
+        return None
+    return msgspec.json.decode(saved[1], type=list[str])
+
+
 def count_stranded(journal: Journal, services: Collection[str]) -> int:
     """Return the number of messages in the backlog of a site that is starting without an uplink.
 
@@ -243,10 +254,10 @@ def count_stranded(journal: Journal, services: Collection[str]) -> int:
         journal: The journal, before the broker has loaded it.
         services: The names of the services that will run in this process. Their tasks are not counted.
     """
-    saved = journal.entries.get("uplink", {}).get("local services")
+    saved = saved_local_services(journal)
     if saved is None:
         return 0
-    local = [*services, *msgspec.json.decode(saved[1], type=list[str])]
+    local = [*services, *saved]
     count = sum(len(ids) for (queue, _), ids in journal.waiting.items() if _is_forwarded(local, queue))
     count += sum(_is_forwarded(local, message.queue) for message in journal.returned)
     if not count:

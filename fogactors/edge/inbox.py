@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from itertools import count, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 from anyio.abc import TaskGroup
@@ -22,6 +23,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Message
+from fogactors.edge.management import SiteManagement
 from fogactors.edge.offload.messages import Deliver, ReturnedMessage
 from fogactors.edge.protocol import (
     MAX_COMMANDS,
@@ -36,7 +38,7 @@ from fogactors.edge.protocol import (
     rank_of,
 )
 from fogactors.edge.results import final_result, store_value, undeliverable
-from fogactors.edge.uplink import Uplink
+from fogactors.edge.uplink import LARGE_TRANSFER_BYTES, Uplink
 from fogactors.embedded.journal import Journal
 from fogactors.errors import (
     FogError,
@@ -54,14 +56,17 @@ from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.executor.crashes import start_of
 from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import total_size
 from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.placement import Placement
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.routes import has_site_messages
 from fogactors.util.clock import loop_time
+from fogactors.wire.binary import format_size
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
-from fogactors.wire.operations import Parcel
+from fogactors.wire.operations import Blob, Parcel
 from fogactors.wire.topology import DLX, Topology
 
 SPACE_WAIT_S: Final = 1200.0
@@ -98,6 +103,34 @@ class _Saved(Struct, array_like=True):
     is_queued: bool = False
 
 
+@dataclass(slots=True, eq=False)
+class _Incoming:
+    """A command that the site has received but not saved.
+
+    Attributes:
+        shift: The difference between the site's clock and the command's clock.
+        download: The scope that stops the download of its payloads if the center cancels the task.
+    """
+
+    command: SiteCommand
+    shift: timedelta
+    download: anyio.CancelScope = field(default_factory=anyio.CancelScope)
+
+
+class _Line(NamedTuple):
+    """A sequence of commands that are saved in order. Large downloads have a separate one, and delay no others."""
+
+    queue: str
+    is_large: bool
+
+    @classmethod
+    def of(cls, command: SiteCommand) -> _Line:
+        if has_site_messages(command.queue):  # The messages of offloaded tasks must stay in order.
+            return cls(command.queue, is_large=False)
+        size = command.task.size if isinstance(command.task, Blob) else total_size(command.task)
+        return cls(command.queue, size > LARGE_TRANSFER_BYTES)
+
+
 class SiteInbox:
     """The site's end of the traffic from the center.
 
@@ -107,7 +140,14 @@ class SiteInbox:
     """
 
     def __init__(
-        self, uplink: Uplink, journal: Journal, local: Clients, bus: Bus, services: Collection[str], deliver: Deliver
+        self,
+        uplink: Uplink,
+        journal: Journal,
+        local: Clients,
+        bus: Bus,
+        services: Collection[str],
+        deliver: Deliver,
+        management: SiteManagement,
     ) -> None:
         self.errors: dict[str, FogError] = {}
         self.result_ttl_of: Callable[[str], float | None] = lambda _: None
@@ -118,13 +158,14 @@ class SiteInbox:
         self._store = local.store
         self._bus = bus
         self._deliver = deliver
+        self._management = management
         self._submitter = cache(partial(create_submitter, local.settings, bus, local.store))
         self._tracker = Tracker(bus, local.store, CLIENT_HOOKS, result_ttl_s=local.settings.store.result_ttl_s)
         entries = journal.entries.get(_COMMANDS, {})
         self._commands = {task_id: msgpack.decode(value, type=_Saved) for task_id, (_, value) in entries.items()}
         self._awaited: dict[str, float] = {}
-        self._lacking_space: dict[str, tuple[str, float]] = {}
-        """The key of the last command of each queue that did not fit on the disk, and when it first failed."""
+        self._lacking_space: dict[_Line, tuple[str, float]] = {}
+        """The key of the last command of each line that did not fit on the disk, and when it first failed."""
         self._has_commands = asyncio.Event()
         self._must_poll = asyncio.Event()
         self._polling = anyio.CancelScope()
@@ -139,8 +180,8 @@ class SiteInbox:
         self._new_tickets: list[Ticket] = []
         self._saved_keys: list[str] = []
         """The keys of the commands that are on disk, which the next poll confirms."""
-        self._receiving: defaultdict[str, dict[str, tuple[SiteCommand, float]]] = defaultdict(dict)
-        """The unsaved commands of each queue by key, with the difference between the site's clock and their clock."""
+        self._receiving: defaultdict[_Line, dict[str, _Incoming]] = defaultdict(dict)
+        """The unsaved commands of each line, by key."""
         self._unsynced: list[str] = []
         """The keys of the commands that are saved, but may not be on disk yet."""
         self._reporting: set[str] = set()
@@ -179,14 +220,35 @@ class SiteInbox:
             self._awaited[task_id] = loop_time()
 
     async def statuses(self) -> list[tuple[Ticket, bytes]]:
-        """Return the statuses of the oldest commands that a worker holds."""
+        """Return the statuses of the commands that are being downloaded, and of the oldest that a worker holds."""
         oldest = list(islice(self._commands.values(), MAX_STATUSES))
-        statuses: list[tuple[Ticket, bytes]] = []
+        statuses = list(islice(self._download_statuses(), MAX_STATUSES))
         for saved in oldest:
             status = await self._store.statuses.get(saved.ticket.task_id)
             if status:
                 statuses.append((saved.ticket, status))
         return statuses
+
+    def _download_statuses(self) -> Iterator[tuple[Ticket, bytes]]:
+        transfers = {transfer.task_id: transfer for transfer in self._uplink.transfers}
+        for incoming in self._incoming():
+            command = incoming.command
+            transfer = transfers.get(command.ticket.task_id)
+            if transfer is not None:
+                status = HeldTaskStatus(
+                    state="waiting",
+                    name=command.ticket.name,
+                    attempt=1,
+                    since=datetime.fromtimestamp(command.unix_time, UTC),
+                    mode="async",
+                    worker=self._uplink.name,
+                    progress=round(transfer.done / transfer.size, 2),
+                    note=f"downloading {transfer.name or 'its arguments'}, {format_size(transfer.size)}",
+                )
+                yield command.ticket, encode(status)
+
+    def _incoming(self) -> list[_Incoming]:
+        return [incoming for line in self._receiving.values() for incoming in line.values()]
 
     async def run(self) -> None:
         """Poll the gateway for the duration of one connection."""
@@ -215,13 +277,22 @@ class SiteInbox:
         self._awaited = {task_id: asked_at for task_id, asked_at in self._awaited.items() if asked_at > oldest}
         self._new_results = list(self._awaited)
         self._new_tickets = [saved.ticket for saved in self._commands.values()]
+        self._new_tickets += [incoming.command.ticket for incoming in self._incoming()]
 
     def _take_poll(self, number: int) -> Poll:
         """Return a poll with the changes since the previous one, and clear those changes."""
         services = self._services if len(self._commands) < MAX_COMMANDS else []
-        receiving = [key for commands in self._receiving.values() for key in commands] + self._unsynced
+        receiving = [incoming.command.key for incoming in self._incoming()] + self._unsynced
         poll = Poll(
-            number, self._new_results, self._new_tickets, services, receiving, self._saved_keys, accepts_messages=True
+            number,
+            self._new_results,
+            self._new_tickets,
+            services,
+            receiving,
+            self._saved_keys,
+            accepts_messages=True,
+            accepts_inquiries=True,
+            order=self._management.order,
         )
         self._new_results = []
         self._new_tickets = []
@@ -245,12 +316,18 @@ class SiteInbox:
                 self._is_synchronized = False
             self._must_poll.set()
 
+        self._management.receive(mail)
         for command in mail.commands:
-            queued = self._receiving[command.queue]
+            line = _Line.of(command)
+            queued = self._receiving[line]
             if not queued:
-                tasks.start_soon(self._save_commands, command.queue)
-            shift_s = self._store.clock.now().timestamp() - command.unix_time
-            queued.setdefault(command.key, (command, shift_s))
+                tasks.start_soon(self._save_commands, line)
+            shift = timedelta(seconds=self._store.clock.now().timestamp() - command.unix_time)
+            queued.setdefault(command.key, _Incoming(command, shift))
+            self._new_tickets.append(command.ticket)
+        for incoming in self._incoming():
+            if incoming.command.ticket.task_id in mail.cancelled:
+                incoming.download.cancel()
         for task_id, parcel in mail.results.items():
             tasks.start_soon(self._save_result, task_id, parcel)
         for task_id in mail.cancelled:
@@ -295,14 +372,15 @@ class SiteInbox:
 
     # -- commands
 
-    async def _save_commands(self, queue: str) -> None:
-        """Save a queue's commands in order. After an error, discard the rest, so that the gateway resends them."""
-        queued = self._receiving[queue]
-        action = f"save the tasks of {queue}"
+    async def _save_commands(self, line: _Line) -> None:
+        """Save a line's commands in order. After an error, discard the rest, so that the gateway resends them."""
+        queued = self._receiving[line]
+        action = f"save the large tasks of {line.queue}" if line.is_large else f"save the tasks of {line.queue}"
         while queued:
-            command, shift_s = next(iter(queued.values()))
+            incoming = next(iter(queued.values()))
+            command = incoming.command
             try:
-                await self._save_command(command, timedelta(seconds=shift_s))
+                await self._save_command(incoming)
             except FogError as error:
                 self.errors[action] = error
                 await anyio.sleep(RETRY_S)
@@ -328,7 +406,8 @@ class SiteInbox:
             del self._unsynced[: len(keys)]
             self._must_poll.set()
 
-    async def _save_command(self, command: SiteCommand, shift: timedelta) -> None:
+    async def _save_command(self, incoming: _Incoming) -> None:
+        command = incoming.command
         ticket = command.ticket
         rank = rank_of(command.queue)
         previous = self._commands.get(ticket.task_id)
@@ -338,23 +417,27 @@ class SiteInbox:
                 return
             restarts = previous.restarts
 
-        body = await self._uplink.download_body(command.task, rank)
-        oversized = await self._download_arguments(command, body, rank)
+        body = b""
+        oversized = None
+        with incoming.download:
+            body = await self._uplink.download_body(command.task, rank)
+            oversized = await self._download_arguments(command, body, rank)
+        if incoming.download.cancel_called:  # The center has already recorded the outcome.
+            return
         task = decode(body, TaskMessage)
-        self._localize(task, shift)
+        self._localize(task, incoming.shift)
         await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
 
         # Save the entry first. Otherwise, the command could restart the site without the restart being counted.
         saved = _Saved(ticket, rank, task.max_attempts - task.attempt + 1, restarts)
         self._save(saved)
-        self._new_tickets.append(ticket)
         self._has_commands.set()
 
         try:
             if oversized is not None:
                 raise oversized
             if not await self._has_result(ticket):
-                await self._start(command, task, shift)
+                await self._start(command, task, incoming.shift)
         except FogError as error:
             if not is_permanent(error):
                 raise
@@ -397,13 +480,14 @@ class SiteInbox:
     async def _download_arguments(self, command: SiteCommand, body: bytes, rank: int) -> MessageTooLarge | None:
         """Download a command's payloads. Return an error if they are too large for the site's disk."""
         try:
-            await self._uplink.download_payloads(body, rank)
+            await self._uplink.download_payloads(body, rank, command.ticket.task_id)
         except MessageTooLarge as error:
             return error
         except StoreFull as error:
-            key, since = self._lacking_space.get(command.queue, ("", 0.0))
+            line = _Line.of(command)
+            key, since = self._lacking_space.get(line, ("", 0.0))
             if key != command.key:
-                self._lacking_space[command.queue] = (command.key, loop_time())
+                self._lacking_space[line] = (command.key, loop_time())
             elif loop_time() > since + SPACE_WAIT_S:
                 return MessageTooLarge(str(error))
             raise

@@ -14,14 +14,15 @@ IDs are those that the site has chosen. The gateway converts them with `fogactor
 
 # This module does not postpone annotations, because msgspec would recompile them on the first use of each type.
 from datetime import timedelta
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
 from fogactors import errors
 from fogactors.util.timeline import Epochs
-from fogactors.wire.messages import Count, Number, Seconds
+from fogactors.wire.messages import CommandOutput, Count, Number, Seconds
 from fogactors.wire.operations import Blob, CallRequest, Id, Operation, Parcel
+from fogactors.wire.releases import ReleaseManifest, ReleaseOrder
 
 VERSION: Final = "site/1"
 """The AMQP `type` of a request. A gateway rejects any other version."""
@@ -205,6 +206,8 @@ class Poll(SiteRequest, frozen=True):
         receiving: The keys of the commands that the site has received but not yet saved.
         saved: The keys of the commands that it has saved, and that the gateway can therefore acknowledge.
         accepts_messages: Whether the site can deliver the messages of its offloaded tasks. Version 0.3 cannot.
+        accepts_inquiries: Whether it can run an operator's commands. Version 0.3 cannot.
+        order: The ID of the latest `ReleaseOrder` that it has received, or `None` if it does not accept releases.
     """
 
     number: Count
@@ -214,6 +217,8 @@ class Poll(SiteRequest, frozen=True):
     receiving: list[str]
     saved: list[str]
     accepts_messages: bool = False
+    accepts_inquiries: bool = False
+    order: str | None = None
 
 
 class SiteCommand(Struct, frozen=True, array_like=True):
@@ -227,6 +232,26 @@ class SiteCommand(Struct, frozen=True, array_like=True):
     unix_time: float
 
 
+class Inquiry(Struct, frozen=True, array_like=True):
+    """A command line that an operator wants to run at the site, such as `["dlq", "list"]`. See `InquiryReply`."""
+
+    id: str
+    arguments: tuple[str, ...]
+
+
+OUTPUT_ROLE: Final = "site"
+"""The `role` of each `ControlReply` that carries a site's output. A gateway's own reply has another one."""
+InquiryOutcome = Literal["sent", "offline", "unsupported"]
+"""A gateway's reply to the command `inquire`. A gateway that is not serving the site replies `offline`."""
+
+
+class Update(Struct, frozen=True, array_like=True):
+    """The release that the site must run. `release` is `None` if the order has none, or if the center has lost it."""
+
+    order: ReleaseOrder
+    release: ReleaseManifest | None
+
+
 class Mail(Struct, array_like=True):
     """The reply to a `Poll`.
 
@@ -238,6 +263,8 @@ class Mail(Struct, array_like=True):
     commands: list[SiteCommand] = []
     results: dict[str, Parcel | None] = {}
     cancelled: list[str] = []
+    inquiries: list[Inquiry] = []
+    update: Update | None = None
 
 
 class Download(SiteRequest, frozen=True):
@@ -248,8 +275,31 @@ class Download(SiteRequest, frozen=True):
     size: Annotated[int, Meta(ge=0, le=MAX_PART_BYTES)]
 
 
+class ReleaseFileRequest(SiteRequest, frozen=True, tag="ReleaseFile"):
+    """A request to allow the download of a file, which must belong to the release that the site must run."""
+
+    blob: Blob
+
+
+class InquiryReply(SiteRequest, frozen=True):
+    """The next part of an inquiry's output. The request fails if the operator is no longer waiting."""
+
+    id: Id
+    output: CommandOutput
+
+
 AnyRequest = (
-    Beat | HealthRequest | Forward | OfferRequest | UploadRequest | OutcomeRequest | Poll | Download | Operation
+    Beat
+    | HealthRequest
+    | Forward
+    | OfferRequest
+    | UploadRequest
+    | OutcomeRequest
+    | Poll
+    | Download
+    | ReleaseFileRequest
+    | InquiryReply
+    | Operation
 )
 
 
@@ -267,6 +317,8 @@ def timeout_of(request: AnyRequest) -> float:
             return TIMEOUT_S + request.timeout_s
         case Forward() | OfferRequest() | OutcomeRequest():
             return TIMEOUT_S + request.payload_bytes / STORE_BYTES_PER_S
+        case ReleaseFileRequest():
+            return TIMEOUT_S + request.blob.size / STORE_BYTES_PER_S
         case _:
             return TIMEOUT_S
 

@@ -59,6 +59,8 @@ class UplinkSender:
         saved = backlog.journal.entries.get(_CANCELLATIONS, {})
         self._cancelled = {task_id: bool(value) for task_id, (_, value) in saved.items()}
         """Whether the center has confirmed each cancellation, by task ID."""
+        self._uploads: dict[anyio.CancelScope, str] = {}
+        """The ID of the task that each upload in progress belongs to."""
 
     async def prepare(self, batch: Batch) -> list[Outbound]:
         """Upload the large messages and the payloads. Raises `FogError`."""
@@ -72,7 +74,7 @@ class UplinkSender:
         outgoing = [Outbound(delivery, _task_of(delivery)) for delivery in batch]
         wanted = [outbound for outbound in outgoing if not (outbound.task and outbound.task.id in self._cancelled)]
         if any(has_references(outbound.delivery.body) for outbound in wanted):
-            errors = await attempt_all(self._pack, wanted)
+            errors = await attempt_all(self._pack_unless_cancelled, wanted)
             for error in errors:
                 if error is not None:
                     raise error
@@ -90,6 +92,14 @@ class UplinkSender:
             outbound.task = None
         else:
             outbound.item = self.item_of(delivery.stored, outbound.task, body, is_resent=delivery.redelivered)
+
+    async def _pack_unless_cancelled(self, outbound: Outbound) -> None:
+        with anyio.CancelScope() as scope:
+            self._uploads[scope] = outbound.task.id if outbound.task else ""
+            try:
+                await self._pack(outbound)
+            finally:
+                del self._uploads[scope]
 
     async def send(self, outgoing: Sequence[Outbound], number: int, after: int) -> Errors:
         """Send the messages, and return the error of each one that must be retried. Raises `FogError`."""
@@ -113,6 +123,9 @@ class UplinkSender:
     async def cancel(self, task_id: str) -> None:
         """Withdraw a task from the backlog, and save the cancellation for `send_cancellations`."""
         self._save_cancellation(task_id, is_sent=False)
+        for upload, owner in self._uploads.items():
+            if owner == task_id:
+                upload.cancel()
         error = await self._backlog.journal.saved()
         if error:
             raise StoreUnavailable(f"the cancellation of {task_id} could not be saved: {error}")

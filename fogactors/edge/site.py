@@ -20,10 +20,12 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus
 from fogactors.core import Actor, Backoff, ChildSpec, RemoveChild, StartChild, StopRequested, SupervisorSpec
 from fogactors.core.scopes import background, move_on_when
-from fogactors.edge.backlog import Backlog, Expired
+from fogactors.edge.application import SiteApplication
+from fogactors.edge.backlog import Backlog, Expired, save_local_services
 from fogactors.edge.client import UplinkStatus
 from fogactors.edge.forwarder import Forwarder
 from fogactors.edge.inbox import SiteInbox
+from fogactors.edge.management import SiteManagement
 from fogactors.edge.offload.messages import Deliver
 from fogactors.edge.offload.offloader import Offloader
 from fogactors.edge.protocol import Beat, Welcome
@@ -64,6 +66,7 @@ REPEAT_S: Final = 3600.0
 LASTING_S: Final = 60.0
 """The duration in seconds after which a problem is logged regardless of `REPEAT_S`."""
 MAX_ERROR_LENGTH: Final = 1000
+MAX_TRANSFERS: Final = 5
 REJECTED: Final = " (the site was removed, or its token was rotated)"
 
 
@@ -89,7 +92,13 @@ class Site:
     """The uplink of a running `fogactors up`. Create one with `Site.start`."""
 
     def __init__(
-        self, program: Program, journal: Journal, bus: Bus, services: Collection[str], deliver: Deliver
+        self,
+        program: Program,
+        journal: Journal,
+        bus: Bus,
+        services: Collection[str],
+        deliver: Deliver,
+        application: SiteApplication | None,
     ) -> None:
         settings = program.settings
         clients = program.clients
@@ -99,7 +108,8 @@ class Site:
         payloads = Payloads(clients.store, settings.payloads, settings.timings)
         self.uplink = Uplink(center_settings(settings), journal, payloads)
         self.sender = UplinkSender(self.backlog, clients, self.uplink, program.system.events)
-        self.inbox = SiteInbox(self.uplink, journal, clients, bus, services, deliver)
+        self.management = SiteManagement(self.uplink, application, settings.uplink.releases)
+        self.inbox = SiteInbox(self.uplink, journal, clients, bus, services, deliver, self.management)
         self.offloader = Offloader(self.backlog, self.uplink, self.sender, self.inbox, clients)
         self.forwarder: Forwarder | None = None
         self.started_at = loop_time()
@@ -107,7 +117,12 @@ class Site:
     @classmethod
     @asynccontextmanager
     async def start(
-        cls, program: Program, journal: Journal, services: Collection[str], deliver: Deliver
+        cls,
+        program: Program,
+        journal: Journal,
+        services: Collection[str],
+        deliver: Deliver,
+        application: SiteApplication | None = None,
     ) -> AsyncGenerator[Site]:
         """Exchange messages with the center until the `with` block exits. This method does not wait for a connection.
 
@@ -116,12 +131,15 @@ class Site:
             journal: The broker's journal.
             services: The names of the services that the workers run.
             deliver: The function that sends the messages of offloaded tasks.
+            application: The worker processes, whose failures are reported, and which releases replace.
         """
         settings = program.settings
         root = program.system.ref(ROOT)
         bus = await program.clients.open_bus()
-        site = cls(program, journal, bus, {*services, *settings.uplink.local}, deliver)
+        site = cls(program, journal, bus, {*services, *settings.uplink.local}, deliver, application)
         site._save_name(journal)
+        if site.management.knows_services:
+            save_local_services(journal, site.services)
         await site.inbox.count_restart()
 
         relay = Relay(site.uplink, site.backlog, site.sender, site.inbox, site.status)
@@ -173,7 +191,14 @@ class Site:
         error = "; ".join(text for _, text in self.problems())[:MAX_ERROR_LENGTH]
         counts = self.offloader.counts
         report = replace(self.backlog.report(), offload_problem=self.offloader.problem, **counts)
-        return replace(report, is_connected=self.uplink.is_connected, error=error)
+        return replace(
+            report,
+            is_connected=self.uplink.is_connected,
+            error=error,
+            transfers=tuple(map(replace, self.uplink.transfers[:MAX_TRANSFERS])),
+            application_error=self.management.application_error,
+            release=self.management.release_status,
+        )
 
     def status(self) -> UplinkStatus:
         """Return the state of the uplink, for the application."""
@@ -232,7 +257,10 @@ class ConnectionActor(Actor[Any]):
         config = self._uplink.settings.heartbeat
         self._connected_at = self.ctx.now()
         site.forwarder = Forwarder(site.backlog, self._uplink, site.sender)
-        async with background(site.forwarder.run, site.inbox.run, site.sender.send_cancellations):
+        parts = [site.inbox.run, site.sender.send_cancellations]
+        if site.management.knows_services:  # Otherwise, the tasks of local services would be forwarded too.
+            parts.insert(0, site.forwarder.run)
+        async with background(*parts):
             sent_summary = None
             due = 0.0
             while True:
@@ -247,12 +275,19 @@ class ConnectionActor(Actor[Any]):
     def _summarize(self, request: Beat) -> tuple[object, ...]:
         """Return the parts of a heartbeat whose change causes it to be sent early."""
         beat = decode(request.heartbeat, Heartbeat)
-        uplink_error = beat.uplink.error if beat.uplink else None
-        statuses: object = request.statuses
-        if self._uplink.settings.timings.is_metered:  # On a metered link, task progress is not urgent.
-            statuses = len(request.statuses)
-        problems = (beat.stuck, beat.failing_jobs, beat.restarting_actors, beat.process_problems)
-        return beat.cpu, problems, uplink_error, statuses
+        uplink = beat.uplink or UplinkReport()
+        downloads = [transfer for transfer in uplink.transfers if transfer.direction == "download"]
+        progress: object = (request.statuses, downloads)
+        if self._uplink.settings.timings.is_metered:  # On a metered link, progress is not urgent.
+            progress = len(request.statuses)
+        problems = (
+            beat.stuck,
+            beat.failing_jobs,
+            beat.restarting_actors,
+            beat.process_problems,
+            beat.resource_problems,
+        )
+        return beat.cpu, problems, uplink.error, uplink.application_error, uplink.release, progress
 
     async def _heartbeat(self) -> Beat:
         """Summarize the heartbeats of the site's own processes."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -21,21 +22,32 @@ from fogactors.bus.amqp.connector import Connector
 from fogactors.bus.base import Delivery, Message
 from fogactors.bus.connect import close_bus
 from fogactors.bus.link import OPEN_TIMEOUT_S
+from fogactors.bus.proxy import Proxy
 from fogactors.core.scopes import background
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
-from fogactors.edge.protocol import MAX_PART_BYTES, VERSION, AnyRequest, Download, UploadRequest, error_of, timeout_of
+from fogactors.edge.protocol import (
+    MAX_PART_BYTES,
+    NORMAL_RANK,
+    VERSION,
+    AnyRequest,
+    Download,
+    UploadRequest,
+    error_of,
+    timeout_of,
+)
 from fogactors.embedded.journal import Journal
 from fogactors.errors import BusUnavailable, FogError, PayloadLost, QueueFull
 from fogactors.runtime.config.settings import Settings
 from fogactors.store.clock import Clock
 from fogactors.tasks.payloads.cache import content_id, local_cache
 from fogactors.tasks.payloads.client import Payloads
-from fogactors.tasks.payloads.references import find_references, has_references
+from fogactors.tasks.payloads.references import Reference, find_references, has_references
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import new_rng, random_hex
+from fogactors.wire.messages import SiteTransfer
 from fogactors.wire.operations import Blob, Parcel
-from fogactors.wire.sites import ingress, reply_queue
+from fogactors.wire.sites import MAX_REQUEST_BYTES, ingress, reply_queue
 
 MIN_WINDOW: Final = 4 * 1024
 MAX_WINDOW: Final = 4 * MAX_PART_BYTES
@@ -51,6 +63,8 @@ PART_RANK_OFFSET: Final = 0.5
 TRANSIT_S: Final = 15.0
 """The maximum transit time of a request and its reply, in seconds."""
 PREFETCH: Final = 1000
+LARGE_TRANSFER_BYTES: Final = MAX_PART_BYTES
+"""The size above which a transfer's progress is reported, and other commands may overtake the one that needs it."""
 NO_GATEWAY: Final = "no gateway replied; the center must run `fogactors up` or `fogactors run dlq-reaper`"
 _CENTER: Final = "the.center"
 """The center's name as a peer in `blobs`. No site can have this name."""
@@ -167,6 +181,7 @@ class Uplink:
         error: The reason for the latest disconnection or failed connection attempt.
         clock: The clock of the central store.
         window: The window for the traffic to the center.
+        transfers: The progress of the large transfers, oldest first.
     """
 
     def __init__(self, settings: Settings, journal: Journal, payloads: Payloads) -> None:
@@ -177,17 +192,20 @@ class Uplink:
         self.error: FogError | None = None
         self.clock = Clock()
         self.window = Window()
+        self.transfers: list[SiteTransfer] = []
         self._download_window = Window()
 
         url = settings.bus.url
-        connector = Connector(url, f"{self.name}/site", timings=settings.timings, is_single=True)
-        self._bus = AmqpBus(url, max_body=4 * MAX_WINDOW, connector=connector)
+        proxy = Proxy.from_environment(os.environ)
+        connector = Connector(url, f"{self.name}/site", timings=settings.timings, is_single=True, proxy=proxy)
+        self._bus = AmqpBus(url, max_body=MAX_REQUEST_BYTES, connector=connector)
         self._journal = journal
         _, saved_priority = journal.entries.get("uplink", {}).get("priority", (0, b"0"))
         self._consumer_priority = int(saved_priority)
 
         self._instance = random_hex(4)
-        self._numbers = count(1)
+        # Any worker at the center can publish to the reply queue. It cannot forge a reply without knowing its number.
+        self._numbers = count(int(random_hex(7), 16))
         self._pending: dict[str, asyncio.Future[Delivery | FogError]] = {}
         self._uploads: WeakValueDictionary[Blob, asyncio.Lock] = WeakValueDictionary()
         self._unacknowledged: asyncio.Queue[Delivery] = asyncio.Queue()
@@ -287,12 +305,12 @@ class Uplink:
         if has_references(body):
             pins = await self.payloads.fetch(body, may_borrow=True)
             for reference in pins:
-                await self._upload(Blob(reference.id, reference.size), local_cache().require(reference), rank, on_sent)
+                await self._upload(reference, local_cache().require(reference), rank, on_sent)
                 size += reference.size
         if len(body) <= self.window.large_bytes:
             return body, size
         blob = Blob(content_id(body), len(body))
-        await self._upload(blob, body, rank, on_sent)
+        await self._upload(Reference("bytes", blob.id, blob.size), body, rank, on_sent)
         return blob, size
 
     async def unpack(self, parcel: Parcel, rank: float) -> bytes:
@@ -305,21 +323,29 @@ class Uplink:
         """Return the body of a message from the center."""
         if isinstance(parcel, bytes):
             return parcel
-        path = await self._download(rank, parcel)
+        path = await self._download(Reference("bytes", parcel.id, parcel.size), rank)
         return blobs.take_body(parcel, path)
 
-    async def download_payloads(self, body: bytes, rank: float) -> None:
+    async def download_payloads(self, body: bytes, rank: float, task_id: str = "") -> None:
         """Download a message's payloads to the cache. Raises `MessageTooLarge` if they are larger than the disk."""
         references = find_references(body)
         if references:
             local_cache().check_capacity(sum({reference.id: reference.size for reference in references}.values()))
         for reference in references:  # The loop also visits the references that it appends.
-            path = await self._download(rank, Blob(reference.id, reference.size))
+            path = await self._download(reference, rank, task_id)
             if reference.kind == "json":
                 nested = find_references(blobs.read_part(path, 0, reference.size))
                 references += set(nested).difference(references)
 
-    async def _upload(self, blob: Blob, source: Path | bytes, rank: float, on_sent: Callable[[int], None]) -> None:
+    async def download_file(self, reference: Reference) -> Path:
+        """Download a file of a release to the cache. Other transfers share the link instead of waiting for it."""
+        return await self._download(reference, NORMAL_RANK, takes_turns=False)
+
+    async def _upload(
+        self, reference: Reference, source: Path | bytes, rank: float, on_sent: Callable[[int], None]
+    ) -> None:
+        blob = Blob(reference.id, reference.size)
+
         async def send(offset: int, size: int) -> int:
             on_sent(size)
             return await self.request(UploadRequest(blob, offset, blobs.read_part(source, offset, size)), int)
@@ -330,22 +356,40 @@ class Uplink:
             async with self._uploads.setdefault(blob, asyncio.Lock()):
                 async with self.window.sending(size, rank + PART_RANK_OFFSET):
                     offset = await send(0, size)
-                await _transfer(self.window, rank, offset, blob.size, send)
+                progress = SiteTransfer(direction="upload", name=reference.name, done=offset, size=blob.size)
+                with self._reporting(progress):
+                    await _transfer(self.window, rank, progress, send)
         except PayloadLost as error:  # The caller would conclude that the site has lost the payload.
             raise FogError(str(error)) from None
 
-    async def _download(self, rank: float, blob: Blob) -> Path:
+    async def _download(
+        self, reference: Reference, rank: float, task_id: str = "", *, takes_turns: bool = True
+    ) -> Path:
+        blob = Blob(reference.id, reference.size)
+
         async def receive(offset: int, size: int) -> int:
             data = await self.request(Download(blob, offset, size), bytes)
             return await blobs.append(blob, _CENTER, offset, data)
 
         start = await blobs.append(blob, _CENTER, 0, b"")
         await self.payloads.keeper.count(blob.size - start)
-        await _transfer(self._download_window, rank, start, blob.size, receive)
+        progress = SiteTransfer(direction="download", name=reference.name, done=start, size=blob.size, task_id=task_id)
+        with self._reporting(progress):
+            await _transfer(self._download_window, rank, progress, receive, takes_turns=takes_turns)
         path = blobs.received(blob, _CENTER)
         if path is None:
             raise PayloadLost("a large value was removed from the cache during its download")
         return path
+
+    @contextmanager
+    def _reporting(self, progress: SiteTransfer) -> Generator[None]:
+        """List a transfer in `transfers` until the block exits, if it is large."""
+        if progress.size > LARGE_TRANSFER_BYTES:
+            self.transfers.append(progress)
+        try:
+            yield
+        finally:
+            self.transfers = [transfer for transfer in self.transfers if transfer is not progress]
 
     def _receive(self, delivery: Delivery) -> None:
         self._unacknowledged.put_nowait(delivery)
@@ -364,10 +408,23 @@ class Uplink:
 
 
 async def _transfer(
-    window: Window, rank: float, offset: int, end: int, move: Callable[[int, int], Awaitable[int]]
+    window: Window,
+    rank: float,
+    progress: SiteTransfer,
+    move: Callable[[int, int], Awaitable[int]],
+    *,
+    takes_turns: bool = True,
 ) -> None:
-    """Transfer a blob's remaining parts in order. `move` takes an offset and a size, and returns the peer's total."""
+    """Transfer a blob's remaining parts in order.
+
+    Args:
+        progress: The size of the blob and the offset to resume from. This function updates it.
+        move: A function that takes an offset and a size, and returns the number of bytes that the receiver has.
+        takes_turns: Whether a large transfer waits for the earlier ones of its rank, and delays the later ones.
+    """
     errors: list[FogError] = []
+    offset = progress.done
+    end = progress.size
     rank += PART_RANK_OFFSET
 
     async def move_part(offset: int, size: int) -> None:
@@ -376,15 +433,18 @@ async def _transfer(
             if await move(offset, size) < offset + size:
                 raise FogError("a part of a large value was lost, so the transfer will resume from that part")
             window.confirmed(size, loop_time() - started, has_backlog=True)
+            progress.done = max(progress.done, offset + size)
         except FogError as error:
             errors.append(error)
         finally:
             window.use(-size, rank)
 
-    turn = window.transfers[rank] if end - offset > window.large_bytes else nullcontext()
+    turn = window.transfers[rank] if takes_turns and end - offset > window.large_bytes else nullcontext()
     async with anyio.create_task_group() as parts, turn:
         while offset < end and not errors:
             await window.wait_for_room(rank)
+            # Cancelled parts free the window. That can end the wait before anyio has cancelled it.
+            await anyio.lowlevel.checkpoint_if_cancelled()
             size = min(window.part_bytes, end - offset)
             window.use(size, rank)
             parts.start_soon(move_part, offset, size)

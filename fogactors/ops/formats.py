@@ -14,7 +14,8 @@ from fogactors.tasks.payloads.references import describe
 from fogactors.util.moments import UNITS_S, local_zone
 from fogactors.util.text import MAX_JSON_DEPTH, printable_json
 from fogactors.wire.calls import BAD_VALUE
-from fogactors.wire.messages import LimitBacklog, StoreMemory, UplinkReport
+from fogactors.wire.messages import LimitBacklog, SiteTransfer, StoreMemory, UplinkReport
+from fogactors.wire.releases import release_name
 
 MIN_LISTED_BYTES: Final = 1 << 16
 """The size below which a kind of data is omitted from the description of the store's memory."""
@@ -97,6 +98,20 @@ def backlog_text(uplink: UplinkReport) -> str:
     if not uplink.messages:
         return "empty"
     return f"{count_of(uplink.messages, 'message')}, {size_text(uplink.size)}, oldest {span(uplink.age_s)}"
+
+
+def release_text(uplink: UplinkReport | None) -> str:
+    """Return the release that a site runs and the stage of any update, or "" if it does not accept releases."""
+    if uplink is None or uplink.release is None:
+        return ""
+    name = release_name(uplink.release.current)
+    return name if uplink.release.stage == "done" else f"{name} (update {uplink.release.stage})"
+
+
+def transfer_text(transfer: SiteTransfer) -> str:
+    """Describe the progress of a transfer over an uplink."""
+    percent = min(100, 100 * transfer.done // max(1, transfer.size))
+    return f"{transfer.direction}ing {transfer.name or 'a large value'}, {percent}% of {size_text(transfer.size)}"
 
 
 def offloaded_text(uplink: UplinkReport | None) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from contextlib import aclosing, suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import anyio
@@ -17,10 +19,12 @@ from fogactors.ops.status import SystemStatus, read_status
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.util.clock import loop_time
+from fogactors.wire.calls import summary
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import SiteFailure, SiteProblem, SiteReport
 
 if TYPE_CHECKING:
+    from fogactors.edge.management import SiteManagement
     from fogactors.edge.uplink import Uplink
 
 REFRESH_S: Final = 900.0
@@ -29,10 +33,14 @@ REPEAT_S: Final = 60.0
 """The interval for a report with problems, unless the link is metered. A site of the same name can replace it."""
 CHECK_S: Final = 1.0
 MAX_PROBLEMS: Final = 20
+MAX_APPLICATION_FAILURES: Final = 5
 MAX_TEXT: Final = 300
 MAX_TRACEBACK: Final = 2000
 IN_HEARTBEATS: Final = (
     "uplink_",
+    "application_failed",
+    "release_failed",
+    "resource_unavailable",
     "job_failing",
     "database_outbox_stalled",
     "actor_restarting",
@@ -45,35 +53,40 @@ IN_HEARTBEATS: Final = (
 """The prefixes of the problem codes that reports omit, because the center derives them from a site's heartbeats."""
 
 
-async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None:
+async def send_reports(settings: Settings, uplink: Uplink, management: SiteManagement, version: str) -> None:
     """Check the site once per heartbeat, and send its report if it has changed. Run until cancelled.
 
     Args:
         settings: The settings for connecting to the site's own broker and store.
         uplink: The connection to the center.
-        version: The version of the site's application.
+        management: The source of the application's failures.
+        version: The version of the application when the site started.
     """
     snapshot = None
     sent = None
     sent_at = -math.inf
     check_at = -math.inf
+    checked = None
     async with connect(settings, "report") as clients:
         while True:
             now = loop_time()
             if not uplink.is_connected:  # A center that restarts may lose the report.
                 sent = None
                 check_at = -math.inf
-            elif now >= check_at:
+            elif now >= check_at or (management.version, management.failures()) != checked:
+                checked = (management.version, management.failures())
                 check_at = now + uplink.settings.heartbeat.interval_s
                 with suppress(FogError):  # `UplinkMonitor` reports an unavailable center.
                     snapshot = await read_status(settings, snapshot, clients.bus, clients.store)
                     problems = _problems(snapshot)
-                    content = (problems, snapshot.letters.errors if snapshot.letters else None)
+                    content = (problems, snapshot.letters.errors if snapshot.letters else None, checked)
                     is_urgent = bool(problems) and not uplink.settings.timings.is_metered
                     interval_s = REPEAT_S if is_urgent else REFRESH_S
                     if content != sent or now >= sent_at + interval_s:
                         failures = await _failures(snapshot, clients.bus, uplink)
-                        report = SiteReport(version=version[:MAX_TEXT], problems=problems, failures=failures)
+                        failures = (*_application_failures(management, uplink), *failures)
+                        current = version if management.version is None else management.version
+                        report = SiteReport(version=current[:MAX_TEXT], problems=problems, failures=failures)
                         await uplink.request(HealthRequest(encode(report)))
                         sent = content
                         sent_at = now
@@ -86,6 +99,13 @@ def _problems(snapshot: SystemStatus) -> tuple[SiteProblem, ...]:
         SiteProblem(problem.code, problem.summary[:MAX_TEXT], problem.impact[:MAX_TEXT])
         for problem in problems[:MAX_PROBLEMS]
     )
+
+
+def _application_failures(management: SiteManagement, uplink: Uplink) -> Iterator[SiteFailure]:
+    for name, error in islice(management.failures().items(), MAX_APPLICATION_FAILURES):
+        traceback = (error.traceback or "")[-MAX_TRACEBACK:]
+        error_text = summary(error)
+        yield SiteFailure(id="", name=name[:MAX_TEXT], at=uplink.clock.now(), error=error_text, traceback=traceback)
 
 
 async def _failures(snapshot: SystemStatus, bus: Bus, uplink: Uplink) -> tuple[SiteFailure, ...]:

@@ -8,6 +8,8 @@ from fogactors.core import ActorExited, RestartFailed, SupervisorPaused
 from fogactors.errors import BusUnavailable, StoreUnavailable, leaves
 from fogactors.roles.background import job_of
 from fogactors.util.clock import monotonic
+from fogactors.wire.calls import error_info
+from fogactors.wire.messages import ErrorInfo
 
 FAILURES: Final = 3
 """The number of consecutive failures at which an actor is reported. A pause of its supervisor also counts."""
@@ -21,6 +23,7 @@ MAX_PATH: Final = 200
 class _Streak(NamedTuple):
     failures: int
     ends_at: float
+    error: ErrorInfo | None
 
 
 class RestartTracker:
@@ -51,6 +54,11 @@ class RestartTracker:
         """Return the names of the background jobs that keep failing."""
         return tuple(sorted({job_of(path) for path in self._failing()} - {""}))
 
+    def job_errors(self) -> dict[str, ErrorInfo]:
+        """Return the latest error of each background job that keeps failing. Call this in the event loop's thread."""
+        errors = {job_of(path): self._streaks[path].error for path in self._failing()}
+        return {job: error for job, error in errors.items() if job and error}
+
     def restarting_actors(self) -> tuple[str, ...]:
         """Return the paths of the first few other actors that keep failing."""
         paths = sorted(path[:MAX_PATH] for path in self._failing() if not job_of(path))
@@ -61,15 +69,18 @@ class RestartTracker:
         is_outage = error is not None and isinstance(leaves(error)[0], BusUnavailable | StoreUnavailable)
         if is_outage and not job_of(path):
             self._streaks.pop(path, None)
+        elif error is not None and job_of(path):
+            self._extend(path, error=error_info(error))
         else:
             self._extend(path)
 
-    def _extend(self, path: str, failures: int = 1, delay_s: float = 0.0) -> None:
+    def _extend(self, path: str, failures: int = 1, delay_s: float = 0.0, error: ErrorInfo | None = None) -> None:
         now = monotonic()
         streak = self._streaks.get(path)
         if streak is not None and now < streak.ends_at:
             failures += streak.failures
-        self._streaks[path] = _Streak(failures, now + delay_s + STABLE_S)
+            error = error or streak.error
+        self._streaks[path] = _Streak(failures, now + delay_s + STABLE_S, error)
         if len(self._streaks) > MAX_TRACKED:  # Applications may start any number of temporary actors.
             del self._streaks[min(self._streaks, key=lambda tracked: self._streaks[tracked].ends_at)]
 

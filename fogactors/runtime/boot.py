@@ -60,7 +60,7 @@ class Stopping:
         self.event = anyio.Event()
         self.code = 0
         self._requested_at = 0.0
-        self._budget_s = budget_s
+        self.budget_s = budget_s
         self._has_stuck_threads = False
         if events is not None:
             events.subscribe(self._on_stuck, lambda kind: issubclass(kind, ChildStuck))
@@ -93,8 +93,8 @@ class Stopping:
         if not self.event.is_set():
             self.code = code
             self._requested_at = loop_time()
-            text = f"did not stop within {self._budget_s:g} s; unfinished tasks will be redelivered"
-            _call_later(self._budget_s, lambda: _exit_now(EXIT_STUCK, text))
+            text = f"did not stop within {self.budget_s:g} s; unfinished tasks will be redelivered"
+            _call_later(self.budget_s, lambda: _exit_now(EXIT_STUCK, text))
             self.event.set()
 
     def abandon_threads(self) -> None:

@@ -10,7 +10,7 @@ import anyio
 
 from fogactors.core.scopes import background
 from fogactors.runtime.boot import Stopping, print_stderr
-from fogactors.runtime.workers.parent import WorkerExited, Workers
+from fogactors.runtime.workers.parent import WorkerExited, WorkerGroup
 
 
 def ignore_hangups() -> None:
@@ -19,7 +19,7 @@ def ignore_hangups() -> None:
         signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
 
-async def watch_hangups(workers: Workers | None, stopping: Stopping) -> None:
+async def watch_hangups(workers: WorkerGroup | None, stopping: Stopping) -> None:
     """Replace the worker processes on each SIGHUP, or stop if the signal means that the terminal was closed."""
     if not hasattr(signal, "SIGHUP"):
         return
@@ -36,7 +36,7 @@ async def watch_hangups(workers: Workers | None, stopping: Stopping) -> None:
     stopping.request()
 
 
-async def _replace(workers: Workers | None) -> None:
+async def _replace(workers: WorkerGroup | None) -> None:
     if workers is None:
         print_stderr("SIGHUP, but there are no worker processes to replace")
         return

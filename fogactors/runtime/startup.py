@@ -27,7 +27,7 @@ from fogactors.runtime.hangup import watch_hangups
 from fogactors.runtime.observe.log import Log, log_to_stderr
 from fogactors.runtime.observe.probe import probing
 from fogactors.runtime.program import Program, runs_broker, runs_scripts
-from fogactors.runtime.workers.parent import Workers
+from fogactors.runtime.workers.parent import WorkerGroup
 from fogactors.runtime.workers.report import report_problems
 from fogactors.wire.url import join_address
 
@@ -104,7 +104,7 @@ class MainProcess:
         """Run `check_store` in the background."""
         await self.start_background(partial(check_store, program, self.roles, self.stopping.request))
 
-    async def start_workers(self, workers: Workers | None, reachable: Settings, wait_s: float = math.inf) -> None:
+    async def start_workers(self, workers: WorkerGroup | None, reachable: Settings, wait_s: float = math.inf) -> None:
         """Start the worker processes, if there are any, and replace them on each SIGHUP.
 
         Args:

@@ -120,6 +120,11 @@ class ServiceInternals:
         only_in_processes = in_processes - in_worker
         return [resource for resource in self.all_resources if resource not in only_in_processes]
 
+    @property
+    def child_resources(self) -> list[Resource[Any]]:
+        """The resources that only child processes open."""
+        return [resource for resource in self.all_resources if resource not in self.resources]
+
     # -- the connection
 
     @property

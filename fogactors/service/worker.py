@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
 
-from fogactors.core import ActorSystem, Backoff, ChildSpec
+from fogactors.core import ActorSystem, Backoff, ChildSpec, scopes
 from fogactors.errors import StoreError
 from fogactors.features.messaging import EventBus, RPCServer, Session
 from fogactors.features.messaging.event import group_queue
@@ -19,11 +19,38 @@ from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.payloads.client import Payloads
-from fogactors.tasks.resources import injected
+from fogactors.tasks.resources import Use, injected
 
 if TYPE_CHECKING:
     from fogactors.runtime.program import Program
     from fogactors.service.service import Service
+
+
+class Starter:
+    """A starter of handlers and jobs, which defers those whose resources are not open yet.
+
+    Meanwhile, their events and calls wait in the broker, where other workers can take them.
+    """
+
+    def __init__(self) -> None:
+        self._deferred: list[Callable[[], Coroutine[object, None, None]]] = []
+
+    async def start(self, start: Callable[[], Awaitable[object]], uses: Mapping[str, Use]) -> None:
+        """Call `start` now if the resources are open, and otherwise leave it to `starting_deferred`."""
+
+        async def start_when_open() -> None:
+            for use in uses.values():
+                await use.resource.wait_until_started()
+            await start()
+
+        if any(use.resource.is_starting for use in uses.values()):
+            self._deferred.append(start_when_open)
+        else:
+            await start()
+
+    def starting_deferred(self) -> AbstractAsyncContextManager[None]:
+        """Return a context manager within which the deferred parts start as their resources open."""
+        return scopes.background(*self._deferred) if self._deferred else nullcontext()
 
 
 @asynccontextmanager
@@ -31,7 +58,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     """Run a service's tasks, schedules, handlers, actors and background jobs, and drain them on exit.
 
     Args:
-        service: The service. Its resources must be open.
+        service: The service. It must be inside `opened`. Code whose resources are not open yet starts once they are.
         program: The program that supervises the service's executors.
         store: See `serve_messages`.
     """
@@ -39,6 +66,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     settings = program.settings
     is_alone = program.context.executor(program.tier).runs_everything
     labels = None if is_alone else (settings.node.name, *settings.node.labels)
+    starter = Starter()
     async with AsyncExitStack() as stack:
         if internals.has_messaging or internals.actor_types:
             session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
@@ -57,7 +85,8 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
                 unknown_for_s=settings.tasks.unknown_for_s,
             )
             await stack.enter_async_context(actors)
-            await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
+            messages = serve_messages(service, session, store, settings.tasks.unknown_for_s, starter)
+            await stack.enter_async_context(messages)
 
         if any(handler.group for handler in internals.event_handlers):
             list_subscriptions = partial(_list_subscriptions, service, program)
@@ -67,8 +96,9 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await program.serve(service.name, internals.registry, service.schedules.declared(settings.schedules))
             await program.wait_ready(service.name)
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
-            await start_background(service, program.system, program.context.backoff, labels)
-        yield
+            await start_background(service, program.system, program.context.backoff, labels, starter)
+        async with starter.starting_deferred():
+            yield
         await program.drain()  # Tasks drain first, because they may need the handlers, remote functions and actors.
 
 
@@ -88,17 +118,19 @@ async def _list_subscriptions(service: Service, program: Program) -> None:
 
 @asynccontextmanager
 async def serve_messages(
-    service: Service, session: Session, store: str | None, unknown_for_s: float
+    service: Service, session: Session, store: str | None, unknown_for_s: float, starter: Starter | None = None
 ) -> AsyncGenerator[None]:
     """Handle a service's events and remote calls, and wait for running handlers on exit.
 
     Args:
-        service: The service. Its resources must be open.
+        service: The service.
         session: The broker connection.
         store: The URL of the store in which workers record handled events, or `None` if this is the only worker.
         unknown_for_s: How long an event waits for a compatible worker if this worker's handler cannot decode the
             event's data, in seconds.
+        starter: The starter that defers handlers. Without one, the service's resources must be open.
     """
+    starter = starter or Starter()
     async with AsyncExitStack() as stack:
         if service.internals.event_handlers:  # A service without handlers may lack the broker permissions for events.
             host = current_host.get()
@@ -106,28 +138,34 @@ async def serve_messages(
             bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s, handled=handled)
             await stack.enter_async_context(bus)
             for subscription in service.internals.event_handlers:
-                await bus.subscribe(
-                    subscription.pattern, subscription.handler, group=subscription.group, **subscription.options
-                )
+                options = {"group": subscription.group, **subscription.options}
+                subscribe = partial(bus.subscribe, subscription.pattern, subscription.handler, **options)
+                await starter.start(subscribe, subscription.uses)
         for function in service.internals.functions.values():
             server = RPCServer(session, function.name, concurrency=function.concurrency)
             server.register_handler(function.fn, by_name=True)
             await stack.enter_async_context(server)
-            await server.start()
+            await starter.start(server.start, function.uses)
         yield
 
 
 async def start_background(
-    service: Service, system: ActorSystem, backoff: Backoff, labels: Collection[str] | None = None
+    service: Service,
+    system: ActorSystem,
+    backoff: Backoff,
+    labels: Collection[str] | None = None,
+    starter: Starter | None = None,
 ) -> None:
     """Start a service's background jobs.
 
     Args:
-        service: The service. Its resources must be open.
+        service: The service.
         system: The actor system that runs the jobs.
         backoff: The delays between restarts.
         labels: The worker's labels and node name, or `None` to start every job.
+        starter: The starter that defers jobs. Without one, the service's resources must be open.
     """
+    starter = starter or Starter()
     for job in service.internals.background_jobs.values():
         if labels is not None and job.on not in (None, *labels):
             continue
@@ -136,4 +174,4 @@ async def start_background(
             factory = partial(background.CoroutineActor, injected(spec, job.uses))
             spec = ChildSpec(id="coroutine", factory=factory, restart="transient", shutdown_s=job.shutdown_s)
         tree = background.tree(f"{service.name}.{job.name}", spec, backoff)
-        await system.start(tree, context=service.internals.connection.lend())
+        await starter.start(partial(system.start, tree, context=service.internals.connection.lend()), job.uses)

@@ -168,7 +168,7 @@ def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
     for name in ("cpu_used", "memory_used_mb", "running", "waiting", "unrecorded"):
         setattr(whole, name, round(sum(getattr(beat, name) for beat in beats), 3))
     problems = ("unknown", "quarantined", "isolated", "failing_jobs", "restarting_actors", "process_problems")
-    for name in ("services", *problems):
+    for name in ("services", "resource_problems", *problems):
         items = [item for beat in beats for item in getattr(beat, name)]
         setattr(whole, name, tuple(dict.fromkeys(items)))
     whole.stuck = dict(sum((Counter(beat.stuck) for beat in beats), Counter[str]()))

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
 from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot, UsageError
-from fogactors.wire.calls import read_signature
+from fogactors.wire.calls import error_info, read_signature
+from fogactors.wire.messages import ErrorInfo
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -26,6 +27,10 @@ if TYPE_CHECKING:
 MIN_RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 30.0
 """The minimum and maximum delay between attempts to open a resource, in seconds."""
+OPEN_WAIT_S: Final = 30.0
+"""The time in seconds after which a worker starts without a resource that is still opening."""
+SLOW: Final = "slow"
+"""The code of a resource's `error` while it is still opening."""
 CLOSE_S: Final = 10.0
 """The timeout in seconds for closing a resource."""
 
@@ -42,6 +47,7 @@ class Resource(Generic[T]):
     Attributes:
         name: The name of the generator function.
         per_process: Whether every worker process may open a separate copy.
+        error: The reason why a worker has not opened the resource yet or cannot reopen it, if any.
 
     Raises:
         ConfigError: The function is not a generator function, or it takes arguments.
@@ -54,6 +60,7 @@ class Resource(Generic[T]):
     def __init__(self, function: Callable[[], Any], *, per_process: bool = False) -> None:
         self.name = getattr(function, "__name__", repr(function))
         self.per_process = per_process
+        self.error: ErrorInfo | None = None
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
             raise ConfigError(
@@ -66,6 +73,8 @@ class Resource(Generic[T]):
         self._values: WeakKeyDictionary[AbstractEventLoop, T] = WeakKeyDictionary()
         self._reopened: dict[AbstractEventLoop, anyio.Event] = {}
         """The events that signal that a failed resource has been reopened, keyed by event loop."""
+        self._first_open: dict[AbstractEventLoop, anyio.Event] = {}
+        """The events that signal that a resource has been opened for the first time, keyed by event loop."""
 
     def __repr__(self) -> str:
         return f"<resource {self.name}>"
@@ -76,7 +85,7 @@ class Resource(Generic[T]):
 
         Raises:
             UsageError: No worker has opened the resource.
-            StartFailed: The resource has failed and is not open again yet. An executor requeues the task.
+            StartFailed: The resource has failed, or is not open yet. An executor requeues the task.
         """
         import asyncio
 
@@ -88,6 +97,8 @@ class Resource(Generic[T]):
                 return self._values[loop]
         if loop in self._reopened:  # Check again, because the loop may run in another thread.
             raise StartFailed(f"resource {self.name} has failed and is being reopened; see the worker's log")
+        if loop in self._first_open:
+            raise StartFailed(f"resource {self.name} is not open yet; see the worker's log")
         raise UsageError(f"resource {self.name} is not open; it is only available in a worker")
 
     async def open(self, stack: AsyncExitStack) -> None:
@@ -113,6 +124,19 @@ class Resource(Generic[T]):
 
         stack.push_async_callback(close)
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether a worker is still trying to open the resource for the first time."""
+        return bool(self._first_open)
+
+    async def wait_until_started(self) -> None:
+        """If a worker has started without the resource, wait until it is open."""
+        import asyncio
+
+        first_open = self._first_open.get(asyncio.get_running_loop())
+        if first_open is not None:
+            await first_open.wait()
+
     async def wait_until_reopened(self) -> None:
         """If the resource has failed, wait until it is open again."""
         import asyncio
@@ -130,6 +154,8 @@ class Resource(Generic[T]):
 
         from fogactors.core.owner import OwnedTaskGroup
 
+        loop = asyncio.get_running_loop()
+        tried = anyio.Event()
         close = anyio.Event()
         closed = anyio.Event()
 
@@ -139,10 +165,12 @@ class Resource(Generic[T]):
             try:
                 async with AsyncExitStack() as stack:
                     if retry_open:
-                        await _open_with_retry(self, stack)
+                        task_status.started()
+                        await self._open_first(stack, tried.set)
                     else:
                         await self.open(stack)
-                    task_status.started()
+                        task_status.started()
+                    tried.set()
                     await self._reopen_until(close, stack)
             finally:
                 closed.set()
@@ -150,12 +178,31 @@ class Resource(Generic[T]):
         async with OwnedTaskGroup(f"resource {self.name}") as tasks:
             await tasks.start(hold)
             try:
+                with anyio.move_on_after(OPEN_WAIT_S):
+                    await tried.wait()
+                if not tried.is_set():
+                    self.error = ErrorInfo(
+                        type="TimeoutError", message=f"still opening after {OPEN_WAIT_S:g} s", code=SLOW
+                    )
+                    _log.warning("resource %s is still opening; tasks that use it cannot start yet", self.name)
                 yield
             finally:
                 close.set()
-                if asyncio.get_running_loop() not in self._reopened:
+                if loop not in self._reopened and loop not in self._first_open:
                     with anyio.move_on_after(CLOSE_S, shield=True):
                         await closed.wait()
+
+    async def _open_first(self, stack: AsyncExitStack, on_failure: Callable[[], None]) -> None:
+        import asyncio
+
+        import anyio
+
+        loop = asyncio.get_running_loop()
+        self._first_open[loop] = anyio.Event()
+        try:
+            await _open_with_retry(self, stack, on_failure)
+        finally:
+            self._first_open.pop(loop).set()
 
     async def _reopen_until(self, close: anyio.Event, stack: AsyncExitStack) -> None:
         import asyncio
@@ -184,7 +231,7 @@ class Resource(Generic[T]):
                 else:
                     wait_s = MIN_RETRY_S
                 await anyio.sleep(wait_s)
-                await _open_with_retry(self, stack)
+                await _open_with_retry(self, stack, lambda: None)
                 _log.warning("resource %s was reopened after a failure", self.name)
             finally:
                 del self._reopened[loop]
@@ -308,7 +355,8 @@ async def opened(
 
     Args:
         resources: The resources to open.
-        retry_open: Whether to log a failure and retry, instead of raising the error.
+        retry_open: Whether to continue without a resource that fails or is slow to open, and to retry it in the
+            background. Otherwise, its error is raised.
         stop: If this event is set while the resources are being opened, `StoppedAtBoot` is raised.
     """
     import anyio
@@ -327,15 +375,18 @@ async def opened(
         yield
 
 
-async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> None:
+async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack, on_failure: Callable[[], None]) -> None:
     import anyio
 
     wait_s = MIN_RETRY_S
     while True:
         try:
             await resource.open(stack)
+            resource.error = None
             return
         except Exception as error:
+            resource.error = error_info(error)
+            on_failure()
             text = "cannot open resource %s: %s: %s; tasks that use it cannot start; retrying in %g s"
             # Log a traceback only for the first failure, because later failures usually have the same traceback.
             trace = error if wait_s == MIN_RETRY_S else None

@@ -174,6 +174,7 @@ _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
 _READ_SITES: Final = "~fog:sites +hgetall"
 _LIST_SITES: Final = "~fog:sites +hkeys"
+_READ_RELEASES: Final = ("~fog:sites:orders +hgetall", "~fog:sites:release:* +get")
 _HOLD: Final = ("~fog:result:* +type", "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink")
 _EXECUTE: Final = (
     *_RECORD,
@@ -234,6 +235,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:keys:* +hgetall +hdel +unlink",
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:history:limits +hset",
+            "~fog:sites:release:* +pttl",  # The payloads of a release are kept for as long as its manifest exists.
             # The reaper replaces the shared keys that have the wrong type. See `fogactors.store.damage`.
             "~fog:budget:* ~fog:history:* ~fog:flow:due ~fog:flow:resumed "
             "~fog:schedule:failing ~fog:schedule:ids ~fog:actor:types ~fog:beats ~fog:nodes ~fog:paused "
@@ -322,6 +324,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             *_HEARTBEATS,
             _PLACEMENTS,
             _READ_SITES,
+            *_READ_RELEASES,
             "~fog:sites +hsetnx",
             "&fog:sites +publish +subscribe",
             "~fog:sites:subscriptions +smembers",
@@ -348,6 +351,11 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             _READ_NODES,
             _READ_SITES,
             _LIST_SITES,
+            # No other role may write these keys, because they determine the code that edge sites run.
+            *_READ_RELEASES,
+            "~fog:sites:orders +hset",
+            "~fog:sites:release:* +del +set",
+            "&fog:sites +publish",
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",
         ),

@@ -646,6 +646,7 @@ def _custom_types(node: object, seen: set[int]) -> Iterator[type[Any]]:
 
 # -- exception serialization -------------------------------------------------------------------------------------------
 
+SUMMARY_LIMIT: Final = 500
 MESSAGE_LIMIT: Final = 4_000
 TRACEBACK_LIMIT: Final = 16_000
 # These limits, in characters, keep a long error message from filling the store or creating an oversized dead letter.
@@ -698,6 +699,12 @@ def brief(error: ErrorInfo | None) -> str:
     if error is None:
         return ""
     return f"{error.type}: {error.message}" if error.message else error.type
+
+
+def summary(error: ErrorInfo | None) -> str:
+    """Format an error as a line that is short enough for a heartbeat or a report. It may have no `type`."""
+    text = error.message if error and not error.type else brief(error)
+    return " ".join(text.split())[:SUMMARY_LIMIT]
 
 
 def _text(error: BaseException) -> str:

@@ -350,6 +350,43 @@ class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
     replayed_as: Count | None = None
 
 
+class SiteTransfer(Struct, kw_only=True, omit_defaults=True):
+    """The progress of a large transfer over an uplink.
+
+    Attributes:
+        direction: `upload` or `download`, as seen by the site.
+        name: The name of the file, or an empty string for a large value.
+        done, size: The number of bytes that have been transferred, and the total.
+        task_id: The ID of the central task that is waiting for a download, if any.
+    """
+
+    direction: Literal["upload", "download"]
+    name: Text = ""
+    done: Count = 0
+    size: Count
+    task_id: Text = ""
+
+
+class ReleaseStatus(Struct, kw_only=True, omit_defaults=True, frozen=True):
+    """The releases of an edge site that accepts them. See `fogactors.edge.releases`.
+
+    Attributes:
+        fogactors: The version of fogactors that the site runs.
+        current, previous: The IDs of the running release and of the one before it. An empty string stands for the
+            code that is installed in the site's own environment.
+        order: The ID of the latest `ReleaseOrder` that the site has received.
+        stage: The state of that order: `downloading`, `installing`, `starting`, `done` or `failed`.
+        error: The reason why the order has failed, or why its download is delayed.
+    """
+
+    fogactors: Text
+    current: Text = ""
+    previous: Text = ""
+    order: Text = ""
+    stage: Text = "done"
+    error: Text = ""
+
+
 class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     """The state of an edge site's uplink.
 
@@ -366,6 +403,10 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
             since the site started.
         offload_problem: A recent problem with offloading, or an empty string.
         error: The reason why forwarding is paused, or an empty string.
+        transfers: The oldest large transfers that are in progress.
+        application_error: The reason why the site's application is not running, or an empty string.
+        release: The site's releases, or `None` if it does not accept any.
+        is_throttled: Whether the gateway has recently delayed the site's requests, because it exceeded its quota.
         overflowed_at: The time of the last heartbeat at which `rejected` or `dropped` had increased.
         displaced_at: The same for `displaced`.
         started_at: The time of the process's first heartbeat.
@@ -386,6 +427,10 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     overflowed_at: UTC | None = None
     displaced_at: UTC | None = None
     started_at: UTC | None = None
+    is_throttled: bool = False
+    transfers: tuple[SiteTransfer, ...] = ()
+    application_error: Text = ""
+    release: ReleaseStatus | None = None
 
 
 class SiteProblem(Struct, frozen=True):
@@ -400,13 +445,16 @@ class SiteProblem(Struct, frozen=True):
 
 
 class SiteFailure(Struct, kw_only=True, omit_defaults=True, frozen=True):
-    """A dead letter at an edge site. `at` is on the center's clock, and `error` is a one-line summary."""
+    """A dead letter at an edge site, or a failure of its application, which has no `id`.
+
+    `at` is on the center's clock, and `error` is a one-line summary.
+    """
 
     id: Text
     name: Text = ""
     at: UTC
     error: Text = ""
-    traceback: Text = ""
+    traceback: Annotated[str, Meta(max_length=10_000)] = ""
 
 
 class SiteReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
@@ -414,7 +462,7 @@ class SiteReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
     Attributes:
         version: The version of the application, or an empty string if it has none.
-        failures: The most recent dead letters, with at most one for each task name.
+        failures: The application's failures, and the most recent dead letters, with at most one for each task name.
     """
 
     schema: str = _schema("site/1")
@@ -486,6 +534,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         failing_jobs: The background jobs that keep failing.
         restarting_actors: The paths of the other supervised actors that keep failing.
         process_problems: Descriptions of the worker processes that are frozen or cannot start, from their parent.
+        resource_problems: Descriptions of the resources that a worker cannot open, from its parent.
         broker_problems: A sentinel's description of each `BrokerProblem`. Readers ignore keys that they do not know.
     """
 
@@ -507,6 +556,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     failing_jobs: tuple[Text, ...] = ()
     restarting_actors: tuple[Text, ...] = ()
     process_problems: tuple[Text, ...] = ()
+    resource_problems: tuple[Text, ...] = ()
     broker_problems: dict[Text, Text] = {}
 
 
@@ -792,6 +842,7 @@ Command = Literal[
     "place",
     "logs",
     "stack",
+    "inquire",
 ]
 
 
@@ -800,6 +851,7 @@ class Control(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         generation: The generation of the task that `cancel` applies to. A replay has a newer one and still runs.
+        site, arguments: The edge site and the command line that `inquire` applies to.
     """
 
     schema: str = _schema("control/1")
@@ -812,6 +864,16 @@ class Control(Struct, kw_only=True, omit_defaults=True):
     generation: AttemptCount = 0
     queue: Text | None = None
     reply_to: Text | None = None
+    site: Text | None = None
+    arguments: tuple[Text, ...] = ()
+
+
+class CommandOutput(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A part of the output of a command that runs at an edge site. Only the last part has an `exit_code`."""
+
+    stdout: Annotated[str, Meta(max_length=65_536)] = ""
+    stderr: Annotated[str, Meta(max_length=65_536)] = ""
+    exit_code: Annotated[int, Meta(ge=0, le=255)] | None = None
 
 
 class ControlReply(Struct, kw_only=True, omit_defaults=True):

@@ -248,14 +248,14 @@ def test_check_reports_conflicting_settings(fog):
     ],
 )
 def test_options_determine_worker_capacity(fog, monkeypatch, command, config, options, size, concurrency, tiers):
-    def create_workers(_server, _first, _manifest, _settings, shares, _local, **_):
+    def create_workers(_server, _first, _settings, shares, _local, **_):
         started.append(sum(shares[1:], shares[0]))
         raise ConfigError("the test stops here")
 
     started = []
     manifest = Manifest(("shop",), {}, {}, has_tasks=True, exclusive="", stop_s=1.0, memory_mb=40)
     monkeypatch.setattr(workers, "ForkServer", Mock())
-    monkeypatch.setattr(workers, "load", AsyncMock(return_value=(Mock(), manifest)))
+    monkeypatch.setattr(workers, "load", AsyncMock(return_value=Mock(manifest=manifest)))
     monkeypatch.setattr(workers, "Workers", create_workers)
     monkeypatch.setattr("fogactors.runtime.startup.log_to_stderr", lambda *_, **__: None)
     monkeypatch.setattr(container, "_machine_size", lambda: Amount(4, 8192))

@@ -7,14 +7,17 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
 
+import anyio
 import pytest
-from msgspec import Raw, json
+from msgspec import Raw, json, msgpack
 from msgspec.structs import replace
 
 from fogactors import File, chain, gather
+from fogactors.bus.base import Message
 from fogactors.core.scopes import background
 from fogactors.edge import protocol
 from fogactors.edge.gateway import session, submissions
+from fogactors.edge.gateway.allowlist import ALLOWED
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
     Beat,
@@ -32,12 +35,15 @@ from fogactors.features.flows.define import Plan
 from fogactors.features.flows.model import FlowNode
 from fogactors.features.flows.returned import draft_nodes
 from fogactors.ops import enrollment
+from fogactors.ops.releases.build import build_release, upload_release
+from fogactors.ops.releases.rollout import SiteRollout
 from fogactors.runtime.connect import create_submitter
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.sites import SITES
 from fogactors.tasks.payloads.cache import content_id
 from fogactors.tasks.payloads.references import Reference, find_references
 from fogactors.wire import operations
+from fogactors.wire.calls import from_json, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import (
     ActorBatch,
@@ -49,8 +55,10 @@ from fogactors.wire.messages import (
     TaskResult,
 )
 from fogactors.wire.operations import Blob
-from fogactors.wire.topology import RPC, Binding, Queue, Topology
+from fogactors.wire.sites import reply_queue
+from fogactors.wire.topology import REPLIES, RPC, Binding, Queue, Topology
 from tests.edge.attacker import Send, check_confinement, requests_of, url_of
+from tests.edge.fleet import write_wheel
 from tests.edge.network import Network
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
@@ -152,7 +160,7 @@ async def test_site_cannot_command_another_site_through_a_granted_service(tmp_pa
 async def test_site_cannot_publish_other_events_or_call_other_services(tmp_path):
     async with stolen(tmp_path) as (_, send):
         event = EventMessage(event_id="1", event_type="billing.invoice.paid", timestamp=NOW, source="billing")
-        assert (await send(batch(EVENT_QUEUE, event), Forwarded)).errors[0][0] == "AccessRefused"
+        assert (await send(batch(EVENT_QUEUE, event), Forwarded)).errors[0][1] == Mentions("may not publish")
         message = ActorMessage(id="1", address="billing/Account/a", method="pay")
         tells = ActorBatch(sender="a", number=1, messages=Raw(json.encode([message])))
         assert (await send(batch("work._actors.hub", tells), Forwarded)).errors[0][0] == "WireError"
@@ -315,3 +323,79 @@ async def test_older_machine_with_the_same_token_is_rejected(tmp_path):
                 with raises(AccessRefused, "another machine"):
                     await send(request)
         assert net.queued() == []
+
+
+async def test_fields_outside_the_allowlist_are_dropped(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        await send(batch("work.hub", task(long_time_limit=1e6, crashes=2, unknown_s=9.0, must_register=True)))
+        [found] = net.queued()
+        assert (found.long_time_limit, found.crashes, found.unknown_s, found.must_register) == (None, 0, 0.0, False)
+
+
+async def test_allowlist_names_only_existing_fields():
+    for kind, names in ALLOWED.items():
+        assert names <= set(kind.__struct_fields__)
+
+
+async def test_site_cannot_exceed_the_limits_of_a_task_definition(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+
+        @net.hub.task(name="hog", cpu=0.25, memory_mb=64, time_limit=1)
+        async def hog() -> None:
+            await anyio.sleep_forever()
+
+        store = net.center.clients.store
+        async with net.worker():
+            await send(batch("work.hub", replace(task(cpu=1e6, memory_mb=10**9, time_limit=600), name="hog")))
+            await eventually(lambda: store.result("a@north"), "the result")
+        assert (await store.result("a@north")).error.message == Mentions("time limit of 1 s")
+
+
+@pytest.mark.parametrize("spelling", [b"$payload:", b"\\u0024\\u0070ayload:", b"$payload\\u003a"])
+@pytest.mark.parametrize("kind", ["task", "event", "rpc", "ask"])
+async def test_no_spelling_of_a_reference_bypasses_the_ownership_check(tmp_path, kind, spelling):
+    async with stolen(tmp_path) as (_, send):
+        secret = File.from_bytes(b"secret", "a")
+        args = Raw(b'{"source":%b}' % to_json(secret).replace(b"\\u0024payload:", spelling))
+        assert from_json(args, dict[str, File])["source"].path.read_bytes() == b"secret"
+
+        event = EventMessage(event_id="1", event_type="door.opened", timestamp=NOW, source="cams", data=args)
+        call = RpcRequest(id="1", service="hub.read", created=NOW, timeout_s=1, reply_to="", args=args)
+        ask = ActorMessage(id="1", address="hub/Album/a", method="add", args=args)
+        if kind in ("task", "event"):
+            request = batch("work.hub", task(args=args)) if kind == "task" else batch(EVENT_QUEUE, event)
+            assert (await send(request, Forwarded)).errors[0][1] == Mentions("imitates a payload reference")
+        else:
+            with raises(FogError, "imitates a payload reference"):
+                await send(operations.CallRequest(kind, encode(call if kind == "rpc" else ask), 1))
+
+
+async def test_text_about_payloads_is_accepted(tmp_path):
+    async with stolen(tmp_path) as (_, send):
+        args = Raw(json.encode({"value": ["$payload:file", '"$5"', "\\u0024payload:"]}))
+        assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors == {}
+
+
+async def test_site_cannot_download_the_release_of_another_site(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        bundle = build_release([write_wheel(tmp_path, "app", "1", {"app": ""})], [])
+        await upload_release(net.admin, bundle)
+        await SiteRollout(net.admin.store, 10, lambda _: None).deploy(bundle.manifest, ["south"], 1)
+        [file] = bundle.manifest.files
+        with raises(PayloadLost, "not part of the release"):
+            await send(protocol.ReleaseFileRequest(Blob(file.payload, file.size)))
+
+
+async def test_reply_numbers_cannot_be_guessed_from_a_heartbeat(tmp_path):
+    """A worker can read the site's instance ID and publish to its reply queue, but must not be able to reply."""
+    async with Network.open(tmp_path) as net, net.running_site() as site:
+        [beat] = await net.admin.store.heartbeats()
+        bus = await net.admin.open_bus()
+        forged = msgpack.encode(Mail(inquiries=[protocol.Inquiry("forged", ("status",))]))
+        received = []
+        site.management.receive = received.append
+        for number in range(1, 50):
+            reply = Message(forged, correlation_id=f"{beat.instance}:{number:x}", persistent=False)
+            await bus.publish(REPLIES, reply_queue("north"), reply)
+        await site.uplink.request(operations.Where("a"), bytes)  # Its reply follows the forged ones.
+        assert not any(mail.inquiries for mail in received)

@@ -21,6 +21,7 @@ from fogactors.store import Store
 from fogactors.store.damage import DamageReport
 from fogactors.store.groups import CLUSTER_MASTER, PAUSED_QUEUES
 from fogactors.store.sites import Enrollment
+from fogactors.wire.releases import ReleaseFile, ReleaseManifest, ReleaseOrder
 from fogactors.wire.sites import site_topology
 from tests.formats import system
 from tests.formats.app import DELAY_S, SITE, build
@@ -41,6 +42,7 @@ def write_data(target: Path, *, sync: bool = False) -> None:
             await (await center.clients.open_bus()).declare(site_topology(SITE))
             grants: dict[str, Any] = {"runs": ("cams",), "submits": ("shop",), "publishes": ("shop.#",)}
             await center.clients.store.sites.write(Enrollment(name=SITE, key="secret", **grants))
+            await _order_release(center.clients.store)
             ids = await _finish_work(app)
             ids |= await _claim_compact_key(app, center.clients.store)
             center.journal.merge_redo_log()  # The remaining changes are only in the redo log.
@@ -136,3 +138,10 @@ async def _fill_backlog(app: SimpleNamespace) -> None:
     await chain(app.echo.call("flow from the site"), app.echo).submit()
     await app.shop.publish("shop.paid", "event from the site")
     await app.Cart.ref(SITE).tell(app.Cart.add, "message from the site")
+
+
+async def _order_release(store: Store) -> None:
+    wheel = ReleaseFile(name="cams-1-py3-none-any.whl", size=1, sha256="0" * 64, payload="0" * 32, installed_size=1)
+    await store.sites.write_release(ReleaseManifest(id="cams-1", files=(wheel,), fogactors=">=0.3"))
+    order = ReleaseOrder(id="0" * 16, release="cams-1", created=store.clock.now(), timeout_s=120)
+    await store.sites.write_orders({SITE: order})

@@ -29,6 +29,17 @@ RETIRED = {
     "'result_expired' | 'running' | 'waiting' (required)",
     # No limited task waits in a worker any longer. The field has a default, and unknown fields are ignored.
     *(f"{load}.limited: int(ge=0, le={2**53}) = 0" for load in ("heartbeat", "inspection.load", "metrics.tiers[]")),
+    # The command `inquire` was added. A process ignores a command that it cannot decode, and never replies to it.
+    *(
+        f"{message}.command: 'cancel' | 'describe' | 'drain' | 'inspect' | 'logs' | 'pause' | 'ping' | 'place' | "
+        "'refresh' | 'resume' | 'stack' | 'tree' | 'where' (required)"
+        for message in ("control", "control_reply")
+    ),
+    # Two requests were added. A site sends them only after its gateway has delivered a release or an inquiry.
+    "edge_request: array<Beat> | array<Call> | array<Cancel> | array<Download> | array<FlowRequest> | array<Forward> | "
+    "array<Health> | array<Offer> | array<Outcome> | array<Poll> | array<Upload> | array<Where>",
+    # The limit was raised. Sites have always sent longer tracebacks, whose reports a 0.3 gateway rejects.
+    'site_report.failures[].traceback: str(max_length=1000) = ""',
 }
 """The lines of released golden files that no longer apply. Explain why each change is compatible."""
 

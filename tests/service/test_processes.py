@@ -174,21 +174,74 @@ async def test_new_tasks_wait_for_updated_worker_during_rolling_deploy(fog: Fog)
     assert await dead_letters(fog.services) == 0
 
 
-async def test_worker_waits_for_resources_before_serving(fog: Fog):
-    app = Application(fog, MESSAGING)
+RESOURCE_USERS = """
+from pathlib import Path
+
+from fogactors import Durable, Event, use
+
+
+@service.resource
+def scale():
+    yield int(Path("scale.txt").read_text())
+
+
+@service.task
+async def scaled(number: int, scale: int = use(scale)) -> int:
+    return number * scale
+
+
+@service.rpc
+async def plain(number: int) -> int:
+    return number
+
+
+@service.on("orders.weighed")
+async def weighed(event: Event[int], scale: int = use(scale)) -> None:
+    Path("weighed.txt").write_text(str(event.data * scale))
+
+
+@service.background
+async def calibrate(scale: int = use(scale)) -> None:
+    Path("calibrated.txt").write_text(str(scale))
+
+
+@service.actor
+class Balance(Durable):
+    async def read(self, scale: int = use(scale)) -> int:
+        return scale
+"""
+
+
+async def test_resource_that_fails_to_open_stops_only_the_code_that_uses_it(fog: Fog):
+    async def is_reported() -> bool:
+        return "resource scale is not open: FileNotFoundError" in (await fog.run("status")).out
+
+    def text_of(name: str) -> str:
+        path = fog.folder / name
+        return path.read_text() if path.exists() else ""
+
+    app = Application(fog, RESOURCE_USERS)
     code = app.load()
+    (fog.folder / "scale.txt").write_text("2")
+    await (await app.worker()).stop()  # This creates the queue of the event handler.
+    for name in ("scale.txt", "calibrated.txt"):
+        (fog.folder / name).unlink(missing_ok=True)
+
     async with code.service:
-        handle = await code.double.submit(21)
+        blocked = await code.scaled.submit(7)
+        await code.service.publish("orders.weighed", 5)
         worker = app.start_worker()
-        await worker.line("factor: FileNotFoundError")
-        assert (await handle.status()).state == "queued or unknown"
-        (fog.folder / "factor.txt").write_text("1.5")
+        assert await (await code.double.submit(21)).result(timeout=30) == 42
+        await eventually(is_reported, "the problem")
+        assert await code.plain.call(4) == 4
+        assert " is up " not in worker.err  # An orchestrator must not take this worker for healthy.
+
+        (fog.folder / "scale.txt").write_text("3")
+        assert await blocked.result(timeout=60) == 21
+        assert (await blocked.status()).attempts == 1
+        assert await code.Balance.ref("a").ask(code.Balance.read) == 3
+        await eventually(lambda: (text_of("weighed.txt"), text_of("calibrated.txt")) == ("15", "3"), "the handlers")
         await worker.line(" is up ")
-        assert await handle.result(timeout=30) == 42
-        assert await code.times.call(4) == 6.0
-        await code.service.publish("orders.paid", 10.0)
-        heard = fog.folder / "heard.txt"
-        await eventually(lambda: heard.exists() and heard.read_text() == "15.0", "the event was handled", timeout=20)
     assert (await worker.stop()).code == 0
 
 

@@ -167,7 +167,7 @@ async def test_failure_to_open_resource_raises_in_single_process_mode():
             pass
 
 
-async def test_worker_waits_for_resource_that_fails_to_open(caplog: pytest.LogCaptureFixture):
+async def test_resource_that_fails_to_open_is_retried_in_the_background(caplog: pytest.LogCaptureFixture):
     tries: list[int] = []
 
     @Service("patient").resource
@@ -178,8 +178,30 @@ async def test_worker_waits_for_resource_that_fails_to_open(caplog: pytest.LogCa
         yield 7
 
     async with opened([db], retry_open=True):
+        with raises(StartFailed, "db is not open yet"):
+            _ = db.value
+        await db.wait_until_started()
         assert db.value == 7
     assert caplog.text == Mentions("db", "ConnectionError: no database")
+
+
+async def test_resource_that_hangs_does_not_delay_later_ones_forever(monkeypatch):
+    monkeypatch.setattr(resources, "OPEN_WAIT_S", 0.01)
+    service = Service("patient")
+
+    @service.resource
+    async def camera() -> AsyncIterator[None]:
+        await anyio.sleep_forever()
+        yield
+
+    @service.resource
+    async def db() -> AsyncIterator[int]:
+        yield 7
+
+    async with opened([camera, db], retry_open=True):
+        await db.wait_until_started()
+        assert db.value == 7
+        assert camera.error.message == Mentions("still opening")
 
 
 async def test_worker_waiting_for_resource_can_be_stopped():

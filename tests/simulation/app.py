@@ -91,6 +91,7 @@ def _add_site(app: SimpleNamespace, history: History, urls: dict[str, str]) -> N
         with history.running("command", job) as run:
             await asyncio.sleep(seconds)
             if kind == "event":
+                await app.service.publish("ungranted.reported", job)  # This must not delay the next event.
                 await app.service.publish("site.reported", job)
             elif kind == "tell":
                 await Tally.ref(SITE).tell(Tally.add, job)

@@ -34,7 +34,7 @@ from fogactors.service.client.offload import open_delivery
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
 from fogactors.store.results import result_key
-from fogactors.store.sites import Enrollment
+from fogactors.store.sites import MAX_RATE, Enrollment
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.cache import Cache
 from fogactors.tasks.payloads.index import STATE
@@ -56,6 +56,8 @@ REAPERS = (REAPER, "reaper2")
 """The nodes that run a reaper. The second one runs only if there is a site, as a standby gateway."""
 OFFLOAD_WORKER = "offload"
 """The central node that runs the site's service."""
+LOW_RATE = 1
+"""The site's quota in every second run, in messages per second. It must delay messages without losing any."""
 STOP_S = 60.0
 """The time limit for a process to exit after SIGTERM: the sum of the drain timeouts for tasks, events and actors."""
 
@@ -116,7 +118,7 @@ class System:
         if process.node == SITE:
             env |= dict.fromkeys(("FOGACTORS_BUS__URL", "FOGACTORS_STORE__URL"), f"memory://{SITE}-{process.pid}")
             env["FOGACTORS_UPLINK__TOKEN"] = encode_token(f"amqp://{site_login(SITE)}:{PASSWORD}@broker/%2F")
-            env |= {"FOGACTORS_UPLINK__EVENTS": "site.#", "FOGACTORS_EXECUTOR__CONCURRENCY": "16"}
+            env |= {"FOGACTORS_UPLINK__EVENTS": "#.reported", "FOGACTORS_EXECUTOR__CONCURRENCY": "16"}
         return load(None, env, default_ok=True)
 
     async def enroll_site(self) -> None:
@@ -124,7 +126,8 @@ class System:
         async with connect(self.settings(self.world.current), "enroll") as clients:
             await (await clients.open_bus()).declare(site_topology(SITE))
             grants = {"runs": ("cams",), "submits": ("shop", "cams"), "publishes": ("site.#",)}
-            await clients.store.sites.write(Enrollment(name=SITE, key="simulated", **grants))
+            max_rate = LOW_RATE if self.plan.seed % 2 else MAX_RATE
+            await clients.store.sites.write(Enrollment(name=SITE, key="simulated", max_rate=max_rate, **grants))
 
     def local_cache(self, *_: object) -> Cache:
         """Return the payload cache of the current process. Each node has a separate directory."""

@@ -18,6 +18,7 @@ from fogactors.wire.messages import (
     ActorMessage,
     ActorReply,
     ClusterChange,
+    CommandOutput,
     Control,
     ControlReply,
     DeadLetter,
@@ -33,11 +34,13 @@ from fogactors.wire.messages import (
     NodeState,
     ProcessTotals,
     QueueTotals,
+    ReleaseStatus,
     RpcReply,
     RpcRequest,
     SiteFailure,
     SiteProblem,
     SiteReport,
+    SiteTransfer,
     StoreMemory,
     TaskMessage,
     TaskResult,
@@ -135,6 +138,9 @@ MESSAGES = {
     ),
     "uplink": UplinkReport(is_connected=True, messages=1, size=2, limit=3, age_s=4.0, rejected=5, dropped=6, error="e"),
     "site": SiteReport(version="1.0", problems=(SiteProblem("c", "s", "i"),)),
+    "site_transfer": SiteTransfer(direction="download", name="n", done=1, size=2, task_id="t"),
+    "release_status": ReleaseStatus(fogactors="0.4", current="a", previous="b", order="o", stage="failed", error="e"),
+    "command_output": CommandOutput(stdout="o", stderr="e", exit_code=1),
     "site_problem": SiteProblem("c", "s", "i"),
     "site_failure": SiteFailure(id="d-1", name="n", at=AT, error="e", traceback="t"),
     "node-minimal": NodeState(name="north", at=AT),
@@ -378,6 +384,9 @@ GOLDEN_JSON = {
         b'{"is_connected":true,"messages":1,"size":2,"limit":3,"age_s":4.0,"rejected":5,"dropped":6,"error":"e"}'
     ),
     "site": (b'{"schema":"site/1","version":"1.0","problems":[{"code":"c","summary":"s","impact":"i"}]}'),
+    "site_transfer": (b'{"direction":"download","name":"n","done":1,"size":2,"task_id":"t"}'),
+    "release_status": (b'{"fogactors":"0.4","current":"a","previous":"b","order":"o","stage":"failed","error":"e"}'),
+    "command_output": (b'{"stdout":"o","stderr":"e","exit_code":1}'),
     "site_problem": (b'{"code":"c","summary":"s","impact":"i"}'),
     "site_failure": (b'{"id":"d-1","name":"n","at":"2026-01-02T03:04:05Z","error":"e","traceback":"t"}'),
     "node-minimal": (b'{"schema":"node/1","name":"north","at":"2026-01-02T03:04:05Z"}'),
@@ -568,20 +577,29 @@ GOLDEN_MSGPACK = {
     ),
     # A struct with more than 15 fields is encoded with a map16 header. Readers accept either header.
     "uplink": (
-        "88ac69735f636f6e6e6563746564c3a86d6573736167657301a473697a6502a56c696d697403a56167655f73cb401000"
+        "de0008ac69735f636f6e6e6563746564c3a86d6573736167657301a473697a6502a56c696d697403a56167655f73cb401000"
         "0000000000a872656a656374656405a764726f7070656406a56572726f72a165"
     ),
     "site": (
         "83a6736368656d61a6736974652f31a776657273696f6ea3312e30a870726f626c656d739183a4636f6465a163a773756d6d"
         "617279a173a6696d70616374a169"
     ),
+    "site_transfer": (
+        "85a9646972656374696f6ea8646f776e6c6f6164a46e616d65a16ea4646f6e6501a473697a6502a77461736b5f6964a174"
+    ),
+    "release_status": (
+        "86a9666f676163746f7273a3302e34a763757272656e74a161a870726576696f7573a162a56f72646572a16fa57374616765"
+        "a66661696c6564a56572726f72a165"
+    ),
+    "command_output": ("83a67374646f7574a16fa6737464657272a165a9657869745f636f646501"),
     "site_problem": ("83a4636f6465a163a773756d6d617279a173a6696d70616374a169"),
     "site_failure": ("85a26964a3642d31a46e616d65a16ea26174d6ff695735a5a56572726f72a165a974726163656261636ba174"),
     "node-minimal": ("83a6736368656d61a66e6f64652f31a46e616d65a56e6f727468a26174d6ff695735a5"),
     "node-full": (
         "8ba6736368656d61a66e6f64652f31a46e616d65a56e6f727468a26174d6ff695735a5a769735f6c6f7374c3a66c6162656c7391"
         "a3677075ab6370755f70657263656e7401ae6d656d6f72795f70657263656e7402ac726f756e645f747269705f73cb3fe0000000"
-        "000000a675706c696e6b81ad6f766572666c6f7765645f6174d6ff695735a5a574746c5f73cb4056800000000000a67772697465"
+        "000000a675706c696e6bde0001ad6f766572666c6f7765645f6174d6ff695735a5a574746c5f73cb405680000000"
+        "0000a67772697465"
         "72a177"
     ),
     "beat-minimal": (

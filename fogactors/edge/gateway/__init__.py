@@ -6,8 +6,11 @@
 | `watch` | Changes to the enrollments |
 | `session` | One site's requests and heartbeats |
 | `peer` | One site's grants and transfers |
+| `quota` | The rate at which its requests are handled |
+| `allowlist` | The message fields that it may choose |
 | `submissions` | The messages from its backlog |
 | `deliveries` | The tasks and results for the site |
+| `operators` | The releases and inquiries for the site |
 
 Several gateways can run concurrently. The broker delivers all of a site's requests to one of them, and redelivers the
 pending ones to another gateway if that one fails.

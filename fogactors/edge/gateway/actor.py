@@ -10,12 +10,13 @@ from typing import Any, Final
 import anyio
 
 from fogactors.bus.base import Bus
-from fogactors.bus.commands import ControlActor, control_child
+from fogactors.bus.commands import CommandHandler, ControlActor, control_child
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.core.scopes import move_on_when
 from fogactors.edge.gateway.peer import Center, SitePeer
 from fogactors.edge.gateway.session import SiteSession
 from fogactors.edge.gateway.watch import watching_sites
+from fogactors.edge.protocol import InquiryOutcome
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, StoreError
 from fogactors.roles.base import with_link
 from fogactors.runtime.config.settings import Settings
@@ -24,7 +25,7 @@ from fogactors.runtime.program import Program
 from fogactors.store import Store
 from fogactors.store.sites import Enrollment
 from fogactors.tasks.routes import placement_of
-from fogactors.wire.messages import Control
+from fogactors.wire.messages import Command, Control
 from fogactors.wire.sites import ingress
 
 NAME: Final = "site-gateway"
@@ -68,8 +69,8 @@ class SiteGateway(Actor[Any]):
                     tasks.start_soon(self._serve, name)
                 with suppress(StoreError, BusUnavailable):
                     await self._refresh()
-                    if sites.keys() - sessions.keys():
-                        changed.set()
+                if sites.keys() - sessions.keys():
+                    changed.set()
         raise StopRequested
 
     async def _refresh(self) -> None:
@@ -86,6 +87,9 @@ class SiteGateway(Actor[Any]):
         sites |= stored
         for name, session in self._state.sessions.items():
             session.peer.enrollment = sites.get(name, session.peer.enrollment)
+        orders = await self._store.sites.orders()
+        for name, session in self._state.sessions.items():
+            session.deliveries.operators.set_order(orders.get(name))
 
     async def _serve(self, name: str) -> None:
         session = self._state.sessions[name]
@@ -121,5 +125,16 @@ def tree(program: Program) -> SupervisorSpec:
         session.deliveries.search_queues()
         return True
 
+    async def inquire(_: ControlActor, command: Control) -> InquiryOutcome:
+        """Pass an operator's command to a site, if this gateway is serving it."""
+        session = state.sessions.get(command.site or "")
+        if session is None or not session.deliveries.has_poll:
+            return "offline"
+        if not session.deliveries.accepts_inquiries:
+            return "unsupported"
+        session.deliveries.operators.inquire(command)
+        return "sent"
+
+    handlers: dict[Command, CommandHandler] = {"place": place, "inquire": inquire}
     gateway = ChildSpec(id="gateway", factory=partial(SiteGateway, settings, bus, context.store, state))
-    return with_link(context, NAME, bus, gateway, control_child(bus, context.node, NAME, {"place": place}))
+    return with_link(context, NAME, bus, gateway, control_child(bus, context.node, NAME, handlers))

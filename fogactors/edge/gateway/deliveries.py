@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Consumer, Delivery
 from fogactors.bus.consuming import close_all
+from fogactors.edge.gateway.operators import OperatorRelay
 from fogactors.edge.gateway.peer import SitePeer
 from fogactors.edge.protocol import (
     MAX_REMOTE_SPAN,
@@ -102,6 +103,7 @@ class Deliveries:
 
     Attributes:
         awaited: The site's ID of each task whose result it is waiting for, by central ID.
+        operators: The releases and inquiries, which polls also deliver.
     """
 
     def __init__(self, peer: SitePeer) -> None:
@@ -115,6 +117,7 @@ class Deliveries:
         self._latest: Poll | None = None
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
+        self.operators = OperatorRelay(peer, self._changed.set)
         self._consumers: dict[str, Consumer] = {}
         self._declarations: dict[Topology, Declaration] = {}
         self._wanted = _Wanted([], [])
@@ -125,6 +128,10 @@ class Deliveries:
     @property
     def has_poll(self) -> bool:
         return self._latest is not None
+
+    @property
+    def accepts_inquiries(self) -> bool:
+        return self._latest is not None and self._latest.accepts_inquiries
 
     def is_granted(self, service: str, placement: Placement) -> bool:
         """Return whether the site may receive the tasks of a placement whose label is the site's name."""
@@ -178,6 +185,12 @@ class Deliveries:
 
     async def _collect(self, request: Poll) -> Mail:
         """Return everything that is ready for delivery to the site."""
+        # These come first, so that an error in the delivery of tasks cannot prevent an operator from repairing it.
+        update = await self.operators.update_for(request)
+        inquiries = self.operators.take_inquiries()
+        if update or inquiries:
+            return Mail(inquiries=inquiries, update=update)
+
         enrollment = self._peer.enrollment
         runs = [service for service in request.services if service in enrollment.runs]
         offloads = [service for service in request.services if service in enrollment.submits]
@@ -230,7 +243,8 @@ class Deliveries:
             result_ttl=ticket.result_ttl,
         )
 
-        self._peer.require_payloads(bytes(result.value or b""))
+        if result.value is not None:
+            self._peer.require_payloads(bytes(result.value))
         await store_value(self._center.payloads, result, self._center.settings.bus.max_body_bytes)
         self._tickets.pop(ticket.task_id, None)
         await self._record(result)

@@ -23,6 +23,7 @@ from fogactors.bus.commands import CommandClient
 from fogactors.bus.replies import ReplyQueue
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
+from fogactors.edge.gateway.quota import Throttle
 from fogactors.edge.protocol import Download, Ticket, UploadRequest
 from fogactors.errors import AccessRefused, BusError, FogError, MessageTooLarge, PayloadLost, WireError
 from fogactors.features.actors.sender import Sender
@@ -144,6 +145,8 @@ class SitePeer:
     Attributes:
         ttl_s: The time without a heartbeat after which the site counts as offline, in seconds.
         recent: The central IDs of the site's latest tasks, as an ordered set.
+        bulk: The throttle for the site's messages and uploads.
+        control: The throttle for its other requests, such as heartbeats, which must not wait for the backlog.
     """
 
     def __init__(self, center: Center, enrollment: Enrollment) -> None:
@@ -152,6 +155,8 @@ class SitePeer:
         self.name = enrollment.name
         self.ttl_s = center.settings.heartbeat.ttl_s
         self.recent: OrderedDict[str, None] = OrderedDict()
+        self.bulk = Throttle()
+        self.control = Throttle()
         self._leased: OrderedDict[Blob, None] = OrderedDict()
         self._leased_bytes = 0
         self._offered: OrderedDict[Blob, None] = OrderedDict()
@@ -164,13 +169,20 @@ class SitePeer:
         if not is_exact and any(name.startswith(f"{grant}.") for grant in grants):
             return
         service = name.partition(".")[0]
-        raise self.refusal(f"use service {service}", "--submits", grants, service)
+        raise AccessRefused(self.describe_missing_grant(f"use service {service}", "--submits", grants, service))
 
-    def refusal(self, action: str, option: str, granted: Iterable[str], missing: str) -> AccessRefused:
+    def describe_missing_grant(self, action: str, option: str, granted: Iterable[str], missing: str) -> str:
         fix = " ".join(f"{option} {_quote_pattern(grant)}" for grant in (*granted, missing))
-        return AccessRefused(
-            f"site {self.name} may not {action}; at the center, run `fogactors site update {self.name} {fix}`"
-        )
+        return f"site {self.name} may not {action}; at the center, run `fogactors site update {self.name} {fix}`"
+
+    def cost_s(self, messages: int, size: int = 0) -> float:
+        """Return how many seconds' worth of the site's quota a number of messages and `size` bytes use."""
+        return max(messages / self.enrollment.max_rate, size / (self.enrollment.max_upload_mb * 2**20))
+
+    @property
+    def throttled_at(self) -> float:
+        """The event loop time at which the site last exceeded its quota."""
+        return max(self.bulk.throttled_at, self.control.throttled_at)
 
     def remember(self, task_id: str) -> None:
         _add(self.recent, task_id, MAX_RECENT)
@@ -229,10 +241,8 @@ class SitePeer:
 
         Raises:
             MessageTooLarge: The message would be too large with its values inlined. Files do not count.
-            WireError: A payload is invalid.
+            WireError: A payload or a reference is invalid.
         """
-        if not has_references(body):
-            return
         remaining = MAX_BODY_BYTES
         pending = [(body, 0)]
         try:

@@ -19,6 +19,7 @@ from fogactors.bus.base import Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.core.scopes import move_on_when
 from fogactors.edge import protocol
+from fogactors.edge.gateway.allowlist import copy_allowed
 from fogactors.edge.gateway.deliveries import Deliveries
 from fogactors.edge.gateway.peer import PendingCall, SitePeer
 from fogactors.edge.gateway.submissions import SiteSubmissions
@@ -56,6 +57,12 @@ HOLD_S: Final = 7 * 86_400
 """The time in seconds for which results are kept for an offline site."""
 CONFLICT_TTL_S: Final = 150.0
 """The TTL of a rejected machine's heartbeat, in seconds. It exceeds the interval at which that machine retries."""
+THROTTLED_S: Final = 60.0
+"""The minimum time in seconds for which a site is reported after it has exceeded its quota."""
+LOG_QUOTA_S: Final = 3600.0
+CONTROL_RATE: Final = 2000
+CONTROL_BYTES_PER_S: Final = 2 << 20
+"""The limits on heartbeats, polls and downloads. They are fixed, because a low quota must not disconnect a site."""
 CHECK_S: Final = 1.0
 
 _log: Final = logging.getLogger("fogactors.gateway")
@@ -79,6 +86,7 @@ class SiteSession:
         self._is_holding: bool | None = None
         """Whether results are being held for the site, or `None` if another gateway may have held them."""
         self._has_warned = False
+        self._beat_at = -math.inf
 
     async def run(self) -> None:
         """Serve the site until its queue is deleted or the connection is lost. Raises `BusError`."""
@@ -91,6 +99,7 @@ class SiteSession:
         try:
             async with move_on_when(lost.wait), anyio.create_task_group() as tasks:
                 tasks.start_soon(self._watch_contact)
+                tasks.start_soon(self._watch_quota)
                 while True:
                     delivery = await requests.get()
                     tasks.start_soon(self._handle, delivery)
@@ -138,11 +147,13 @@ class SiteSession:
                 raise DecodeError(f"its protocol is {delivery.type!r:.40}, not {VERSION!r}")
             request: AnyRequest = _decode(delivery.body)
         except (DecodeError, RecursionError, UnicodeError) as error:
+            await self._throttle(None, len(delivery.body))
             text = f"the gateway cannot read the site's request ({error}); run the same fogactors version at both"
             raise AccessRefused(text) from None
 
         timeout_s = min(timeout_of(request), MAX_REQUEST_S)
         with anyio.move_on_after(timeout_s):
+            await self._throttle(request, len(delivery.body))
             if not self._store.clock.is_shared:
                 await self._store.check()
             if isinstance(request, Beat):
@@ -152,6 +163,17 @@ class SiteSession:
                 raise CallLost("the site's gateway failed during the request; the handler may have run")
             return await self._perform(request)
         raise BusUnavailable(f"the site's gateway did not complete the request within {timeout_s:.0f} s")
+
+    async def _throttle(self, request: AnyRequest | None, size: int) -> None:
+        """Wait until the site's quota allows a request of `size` bytes. `None` stands for an invalid request."""
+        peer = self.peer
+        match request:
+            case Beat() | protocol.Poll() | protocol.Download() | protocol.HealthRequest() | protocol.InquiryReply():
+                await peer.control.admit(max(1 / CONTROL_RATE, size / CONTROL_BYTES_PER_S), size)
+            case protocol.Forward():
+                await peer.bulk.admit(peer.cost_s(max(1, len(request.items)), size), size)
+            case _:
+                await peer.bulk.admit(peer.cost_s(1, size), size)
 
     async def _perform(self, request: AnyRequest) -> object:
         center = self._center
@@ -169,6 +191,10 @@ class SiteSession:
                 return await self.deliveries.poll(request)
             case protocol.OutcomeRequest():
                 return await self.deliveries.record(request)
+            case protocol.ReleaseFileRequest():
+                return await self.deliveries.operators.offer_file(request)
+            case protocol.InquiryReply():
+                return await self.deliveries.operators.reply(request)
             case protocol.HealthRequest():
                 return await self._store.nodes.write_report(name, decode(request.report, SiteReport))
             case CancelRequest():
@@ -202,11 +228,12 @@ class SiteSession:
 
     async def _beat(self, request: Beat, instance: str) -> Welcome:
         clock = self._store.clock
-        beat = decode(request.heartbeat, Heartbeat)
+        reported = decode(request.heartbeat, Heartbeat)
         now = clock.now()
         self._update_owner(request, instance)
         ttl_s = request.ttl_s if instance == self._owner else CONFLICT_TTL_S
-        self._restrict_heartbeat(beat, instance, request.uptime_s, now)
+        beat = self._restrict_heartbeat(reported, instance, request.uptime_s, now)
+        self._beat_at = loop_time()
         updates = self._status_updates(request, now)
 
         # Tasks can be forwarded even if the store is unavailable.
@@ -226,8 +253,8 @@ class SiteSession:
             self._online_until = now + request.ttl_s
             self.peer.ttl_s = request.ttl_s or self.peer.ttl_s
 
-    def _restrict_heartbeat(self, beat: Heartbeat, instance: str, uptime_s: float, now: datetime) -> None:
-        """Convert a heartbeat's times to the center's clock, and overwrite the fields that a site may not choose."""
+    def _restrict_heartbeat(self, beat: Heartbeat, instance: str, uptime_s: float, now: datetime) -> Heartbeat:
+        """Return a copy of a heartbeat with the center's times, and without the fields that a site may not choose."""
 
         def to_center_time(site_time: datetime | None) -> datetime | None:
             if site_time is None:
@@ -235,22 +262,26 @@ class SiteSession:
             age = max(beat.at - site_time, timedelta())
             return now - min(age, MAX_REMOTE_SPAN)
 
-        uplink = beat.uplink or UplinkReport()
-        beat.uplink = replace(
-            uplink,
+        reported = beat.uplink or UplinkReport()
+        uplink = replace(
+            reported,
             started_at=now - timedelta(seconds=uptime_s),
-            overflowed_at=to_center_time(uplink.overflowed_at),
-            displaced_at=to_center_time(uplink.displaced_at),
+            overflowed_at=to_center_time(reported.overflowed_at),
+            displaced_at=to_center_time(reported.displaced_at),
+            is_throttled=self.peer.throttled_at > min(self._beat_at, loop_time() - THROTTLED_S),
         )
-        beat.at = now
-
         enrollment = self.peer.enrollment
-        beat.node = self.peer.name
-        beat.role = "site"
-        beat.instance = instance
-        beat.process = 1
-        beat.services = tuple(service for service in beat.services if service in enrollment.runs)
-        beat.labels = enrollment.labels
+        return copy_allowed(
+            beat,
+            node=self.peer.name,
+            role="site",
+            at=now,
+            instance=instance,
+            process=1,
+            services=tuple(service for service in beat.services if service in enrollment.runs),
+            labels=enrollment.labels,
+            uplink=uplink,
+        )
 
     def _status_updates(self, request: Beat, now: datetime) -> list[StatusUpdate]:
         """Return the statuses in a heartbeat, except for those of tasks that were not sent to this site."""
@@ -290,6 +321,25 @@ class SiteSession:
                         self.peer.recent.clear()  # Otherwise, each outage would extend the lifetime of these results.
                 self._is_holding = is_offline
 
+    async def _watch_quota(self) -> None:
+        """Log that the site exceeds its quota, and report it even if the holder of its token sends no heartbeats."""
+        peer = self.peer
+        logged_at = -math.inf
+        while True:
+            await anyio.sleep(CHECK_S)
+            now = loop_time()
+            if now > peer.throttled_at + 2 * CHECK_S:
+                continue
+            if now > logged_at + LOG_QUOTA_S:
+                logged_at = now
+                _log.warning("site %s exceeds its quota, so its requests are delayed", peer.name)
+            if now > self._beat_at + min(peer.ttl_s, MAX_REQUEST_S):
+                at = self._store.clock.now()
+                uplink = UplinkReport(is_connected=True, is_throttled=True)
+                with suppress(StoreError):
+                    beat = Heartbeat(node=peer.name, role="site", at=at, uplink=uplink)
+                    await self._store.write_heartbeat(beat, THROTTLED_S)
+
     # -- calls
 
     async def _relay_call(self, request: CallRequest) -> Parcel:
@@ -317,8 +367,8 @@ class SiteSession:
         replies = center.replies
         self.peer.require(request.service)
         await replies.open()
-        request = replace(request, id=replies.new_id(), reply_to=replies.key, created=self._store.clock.now())
-        request.timeout_s = timeout_s
+        now = self._store.clock.now()
+        request = copy_allowed(request, id=replies.new_id(), reply_to=replies.key, created=now, timeout_s=timeout_s)
         self.peer.require_payloads(bytes(request.args))
         await center.payloads.store_references(request.args, Holder(f"call {request.id}", ttl_s=timeout_s))
 

@@ -17,6 +17,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from fogactors.bus.base import Message, fits_property
+from fogactors.edge.gateway.allowlist import copy_allowed
 from fogactors.edge.gateway.peer import CONCURRENCY, SitePeer
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
@@ -201,7 +202,7 @@ class SiteSubmissions:
             raise WireError("the task's ID is too long, or belongs to a step of a flow in the site's store")
 
         is_reused = task.may_be_duplicate and is_custom(task.id) and not item.is_resent
-        self._restrict(task)
+        task = self._restrict(task)
         task.id = scoped(task.id, self._peer.name)
         task.origin = queue
         task.offload_ticket = offload_ticket
@@ -221,8 +222,7 @@ class SiteSubmissions:
         if is_reused:
             await self._store.reuse_id(task.id)
 
-        if has_references(task.args):
-            self._peer.require_payloads(bytes(task.args))
+        self._peer.require_payloads(bytes(task.args))
         if task.id.endswith(FLOW):
             flow = self._read_flow(task)
             return _SubmitStep(
@@ -235,25 +235,20 @@ class SiteSubmissions:
             return _SubmitStep(partial(self._publish_task, task), is_concurrent=True)
         return _SubmitStep(partial(self._publish_unique, task, item), is_concurrent=False)
 
-    def _restrict(self, task: TaskMessage) -> None:
-        """Clear the fields with which a task could affect other tasks, and add the site's name."""
+    def _restrict(self, untrusted: TaskMessage) -> TaskMessage:
+        """Return a copy of a task that cannot affect other tasks, and that has the site's name."""
         site = self._peer.name
+        task = copy_allowed(untrusted, site=site)
         settings = self._center.settings
         if task.unique_until in (None, "window"):  # The site has already claimed such a key.
             task.idempotency_key = None
             task.unique_until = None
         task.idempotency_key = _scoped_key(task.idempotency_key, site)
         task.revocations = tuple(scoped(revocation[:MAX_ID], site) for revocation in task.revocations)
-        task.site = site
-        task.reply_to = None
-        task.sequence = None
-        task.flow_generation = 0
-        task.must_register = False
-        task.result_channel = None
-        task.offload_ticket = None
         # A result must last until the gateway notices that the site is offline, and holds the result.
         if (task.result_ttl or settings.store.result_ttl_s) < 2 * self._peer.ttl_s:
             task.result_ttl = 2 * self._peer.ttl_s
+        return task
 
     def _check_label(self, label: str) -> None:
         if label in self._center.sites:
@@ -291,6 +286,7 @@ class SiteSubmissions:
     def _read_flow(self, task: TaskMessage) -> Outlined:
         arguments = json.decode(inflate(task.args), type=dict[str, list[Raw]])
         nodes = [decode(bytes(raw_node), FlowNode) for raw_node in arguments["nodes"]]
+        self._peer.bulk.charge(self._peer.cost_s(len(nodes)))
         if not _is_consistent(nodes):
             raise WireError("the nodes of the flow are inconsistent")
         for index, node in enumerate(nodes):
@@ -300,8 +296,7 @@ class SiteSubmissions:
                 self._check_label(Placement.parse(step.tier).label)
                 step.unique_until = None
                 step.submission = None
-                self._restrict(step)
-                body = encode(step)
+                body = encode(self._restrict(step))
             nodes[index] = replace(node, parent=0, queue="", task=Raw(body))
         return Outlined(task.name, nodes)
 
@@ -378,7 +373,8 @@ class SiteSubmissions:
         batch = decode(body, ActorBatch)
         settings = self._center.settings
         messages = json.decode(batch.messages, type=list[ActorMessage])
-        messages = [replace(self.restrict_message(service, message, item.age_s), timeout_s=0.0) for message in messages]
+        self._peer.bulk.charge(self._peer.cost_s(len(messages[1:])))  # The batch has counted as one message.
+        messages = [self.restrict_message(service, message, item.age_s) for message in messages]
         for message in messages:
             await self.store_files(message)
         items = [batch_item(message, json.encode(message)) for message in messages]
@@ -407,15 +403,12 @@ class SiteSubmissions:
 
         now_ms = ActorClock(clock.now, lambda: clock.offset).to_ms(clock.now())
         age_ms = round(max(0, age_s) * 1000)
-        return replace(
+        return copy_allowed(
             message,
             id=scoped(message.id, site),
             idempotency_key=_scoped_key(message.idempotency_key, site),
             sent_ms=max(0, now_ms - age_ms),
             site=site,
-            reply_to=None,
-            due_ms=None,
-            holder=None,
         )
 
     # -- events
@@ -457,14 +450,14 @@ class SiteSubmissions:
             raise WireError("the event's type or ID is too long")
         patterns = peer.enrollment.publishes
         if not any(topic_matches(pattern, event.event_type) for pattern in patterns):
-            raise peer.refusal(f"publish {event.event_type}", "--publishes", patterns, event.event_type)
+            # All events share one queue at the site, so this one must become a dead letter instead of pausing it.
+            text = peer.describe_missing_grant(f"publish {event.event_type}", "--publishes", patterns, event.event_type)
+            raise WireError(text)
 
-        event.event_id = scoped(event.event_id, peer.name)
-        event.site = peer.name
-        event.attempt = 1
+        event = copy_allowed(event, event_id=scoped(event.event_id, peer.name), site=peer.name)
         _shift(event, item, "timestamp")
+        peer.require_payloads(bytes(event.data))
         if has_references(event.data):
-            peer.require_payloads(bytes(event.data))
             await self._center.payloads.store_references(event.data, Holder(f"event {event.event_id}", "event"))
         return event
 

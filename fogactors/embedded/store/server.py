@@ -15,7 +15,7 @@ from msgspec import DecodeError, Struct
 
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.server import serve as serve_broker
-from fogactors.embedded.broker.server.connection import SiteAccounts
+from fogactors.embedded.broker.server.sites import SiteAccounts
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.protocol import (
     HEADER,

@@ -105,6 +105,7 @@ class ConsoleApp:
         )
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
         filters += (formats.described, formats.limit_text, backlog_text, offloaded_text, condition_of, count_of)
+        filters += (formats.release_text, formats.transfer_text)
         shared: Any = {
             "url": self._url,
             "flow_of": pages.flow_of,

@@ -219,6 +219,12 @@ def _describe_site(card: Card, node: NodeState, uplink: UplinkReport, report: Si
         card.mark("warning", "nearly full")
     if report.problems:
         card.mark("warning", count_of(len(report.problems), "problem"))
+    if uplink.is_throttled:
+        card.mark("warning", "over its quota")
+    if uplink.release and uplink.release.stage == "failed":
+        card.mark("warning", "release failed")
+    if uplink.application_error:
+        card.mark("down", "application failed")
     if node.cpu_percent is not None:
         card.load = Gauge(node.cpu_percent / 100, f"{node.cpu_percent}% CPU")
     if uplink.messages:

@@ -29,6 +29,7 @@ _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
     store.check_data_loss: "servers",
     store.check_damage: "servers",
     nodes.check_nodes: "nodes",
+    nodes.check_site_applications: "nodes",
     nodes.check_uplinks: "nodes",
     nodes.check_site_names: "nodes",
     nodes.check_sites: "nodes",

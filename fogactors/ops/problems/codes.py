@@ -50,6 +50,7 @@ CriticalCode = Literal[
     # Edge sites
     "uplink_overflowed",
     "site_name_conflict",
+    "application_failed",
     # Reported only by `fogactors deploy status`
     "status_unavailable",
 ]
@@ -81,6 +82,7 @@ WarningCode = Literal[
     "payloads_short",
     # Nodes and workers
     "worker_process_unavailable",
+    "resource_unavailable",
     "no_matching_worker",
     "worker_quarantined",
     "task_isolated",
@@ -109,6 +111,8 @@ WarningCode = Literal[
     "uplink_nearly_full",
     "uplink_events_dropped",
     "uplink_offloading",
+    "uplink_throttled",
+    "release_failed",
     "site_problem",
     # Reported only by `doctor`
     "store_not_persistent",

@@ -15,6 +15,7 @@ from fogactors.ops.status import SystemStatus
 from fogactors.roles.background import OUTBOX_JOB
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.wire.messages import SiteProblem, SiteReport
+from fogactors.wire.releases import release_name
 
 OVERFLOW_WARNING: Final = timedelta(hours=1)
 """How long a site is reported after it last rejected or dropped a message."""
@@ -46,6 +47,29 @@ def check_nodes(snapshot: SystemStatus) -> Iterator[Problem]:
     )
 
 
+def check_site_applications(snapshot: SystemStatus) -> Iterator[Problem]:
+    for node in snapshot.nodes or ():
+        uplink = node.uplink
+        if uplink is None or node.is_lost:
+            continue
+        show = f"fogactors site show {node.name}    (at the center, for the traceback)"
+        if uplink.application_error:
+            yield Problem(
+                "application_failed",
+                f"the application of site {node.name} is not running: {uplink.application_error}",
+                "The site runs no tasks. It keeps forwarding its backlog, and retries with increasing delays.",
+                show,
+            )
+        if uplink.release and uplink.release.stage == "failed":
+            yield Problem(
+                "release_failed",
+                f"a release has failed at site {node.name}: {uplink.release.error}",
+                f"The site still runs {release_name(uplink.release.current)}. Deploy a fixed release, or "
+                f"withdraw this one with `fogactors site rollback --site {node.name}`.",
+                show,
+            )
+
+
 def check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
     for node in snapshot.nodes or ():
         uplink = node.uplink
@@ -61,6 +85,14 @@ def check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 summary,
                 f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
                 f"if this persists, check the log on {node.name}, and see Troubleshooting in docs/reference/edge.md",
+            )
+        if uplink.is_throttled:
+            yield Problem(
+                "uplink_throttled",
+                f"site {node.name} exceeds its quota",
+                f"The gateway delays its messages, which wait at the site (backlog: {backlog_text(uplink)}).",
+                f"if the traffic is expected, raise --max-rate or --max-upload-mb with `fogactors site update "
+                f"{node.name}`; if the token was stolen, run `fogactors site rotate {node.name}`",
             )
         if uplink.offload_problem:
             yield Problem(
@@ -138,6 +170,13 @@ def check_worker_processes(snapshot: SystemStatus) -> Iterator[Problem]:
                 "That process starts no tasks. The worker's other processes, if any, continue with less capacity.",
                 f"search the log on {beat.node} for LoopBlocked, WorkerExited and startup errors; "
                 "kill a frozen process to have it replaced",
+            )
+        for problem in beat.resource_problems:
+            yield Problem(
+                "resource_unavailable",
+                f"{beat.role} on {beat.node} reports that {problem}",
+                "The tasks and handlers that use it wait, or run on other workers. The worker keeps retrying.",
+                f"search the log on {beat.node} for the resource's name, and fix the cause",
             )
 
 

@@ -291,6 +291,7 @@ class UplinkSettings(Table, frozen=True, kw_only=True):
     budget_mb: Annotated[float, Meta(gt=0, le=1 << 30)] = 1024.0
     overflow: Literal["reject", "drop-oldest"] = "reject"
     offload_mb: Annotated[float, Meta(ge=0, le=1 << 30)] = 1_000_000.0
+    releases: str = ""
 
 
 class ShutdownSettings(Table, frozen=True, kw_only=True):

@@ -6,24 +6,30 @@ import os
 import socket
 import threading
 from collections import defaultdict
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import anyio
 from msgspec import Struct
 
+from fogactors.core import Events
 from fogactors.core.scopes import background
-from fogactors.errors import StoreError
+from fogactors.errors import ConfigError, StoreError, leaves
 from fogactors.roles.base import WorkerPart
 from fogactors.roles.health import PROGRAM, Health
+from fogactors.roles.restarts import RestartTracker
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.runtime.workers.attempts import SharedAttempts
 from fogactors.runtime.workers.messages import (
+    JOB,
+    RESOURCE,
     Assignment,
     BudgetUpdate,
+    FatalError,
+    ImportRequest,
     Manifest,
     StopAll,
     WorkerStatus,
@@ -34,7 +40,46 @@ from fogactors.runtime.workers.watch import TICK_S, Liveness, StuckWatch, report
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.process.frames import HEADER, encode
 from fogactors.tasks.requests import PauseState
+from fogactors.tasks.resources import Resource
 from fogactors.util.clock import loop_time
+from fogactors.wire.calls import error_info
+from fogactors.wire.messages import ErrorInfo
+
+
+def receive_import_request(connection: socket.socket) -> ImportRequest:
+    """Block until the parent's first message arrives. Exit if the parent has exited."""
+    with suppress(OSError, EOFError):
+        request = _receive(connection)
+        if isinstance(request, ImportRequest):
+            return request
+    raise SystemExit
+
+
+@contextmanager
+def reporting_errors(connection: socket.socket) -> Generator[None]:
+    """Send the parent any error that is about to stop this process, with the application's traceback."""
+    try:
+        yield
+    except Exception as error:
+        first = leaves(error)[0]
+        info = error_info(first)
+        if isinstance(first, ConfigError) and first.__cause__ is not None:  # It names the application's exception.
+            info = ErrorInfo(type="", message=info.message, traceback=error_info(first.__cause__).traceback)
+        with suppress(OSError):
+            connection.sendall(encode(FatalError(info)))
+        raise
+
+
+def _receive(connection: socket.socket) -> object:
+    [size] = HEADER.unpack(_read(connection, HEADER.size))
+    return decode_from_parent(_read(connection, size))
+
+
+def _read(connection: socket.socket, size: int) -> bytes:
+    data = connection.recv(size, socket.MSG_WAITALL)
+    if len(data) < size:
+        raise EOFError
+    return data
 
 
 class ParentLink:
@@ -55,7 +100,7 @@ class ParentLink:
             liveness_file, attempts_file = descriptors
             self._liveness = Liveness(liveness_file)
             os.close(liveness_file)
-            assignment = cast("Assignment", self._receive())
+            assignment = cast("Assignment", _receive(connection))
         except (OSError, ValueError, EOFError):
             raise SystemExit from None  # The parent has exited, or has no work for this process.
         self.assignment = assignment
@@ -83,9 +128,14 @@ class ParentLink:
         self.send(StopAll(code))
 
     @asynccontextmanager
-    async def connected(self, health: Health) -> AsyncGenerator[None]:
+    async def connected(
+        self, health: Health, events: Events, resources: Sequence[Resource[Any]]
+    ) -> AsyncGenerator[None]:
         """Exchange capacity and status with the parent until the block exits."""
         self._health = health
+        self._resources = resources
+        self._restarts = RestartTracker()
+        events.subscribe(self._restarts.on_event, lambda kind: issubclass(kind, RestartTracker.EVENTS))
         async with background(self._listen, self._report):
             yield
 
@@ -119,21 +169,11 @@ class ParentLink:
                     await program.clients.store.release_start(start)
             await anyio.sleep_forever()
 
-    def _receive(self) -> object:
-        [size] = HEADER.unpack(self._read(HEADER.size))
-        return decode_from_parent(self._read(size))
-
-    def _read(self, size: int) -> bytes:
-        data = self._socket.recv(size, socket.MSG_WAITALL)
-        if len(data) < size:
-            raise EOFError
-        return data
-
     async def _listen(self) -> None:
         with suppress(EOFError, OSError):
             while self._budget is not None:
                 await anyio.wait_readable(self._socket)
-                self._budget.receive(cast("BudgetUpdate", self._receive()))
+                self._budget.receive(cast("BudgetUpdate", _receive(self._socket)))
 
     async def _report(self) -> None:
         while True:
@@ -145,9 +185,13 @@ class ParentLink:
         self._health.run_checks()
         paused = tuple(name for name, state in self.part.pauses.items() if state.paused)
         checks = self._health.report("readyz", 0).checks
-        if not self._is_ready:
+        if not self._is_ready or any(resource.is_starting for resource in self._resources):
             checks[PROGRAM] = "starting"
-        status = WorkerStatus(self._is_ready, checks, paused)
+        status = WorkerStatus(self._is_ready, checks, paused, self._failures())
         if status != self._status:
             self._status = status
             self.send(status)
+
+    def _failures(self) -> dict[str, ErrorInfo]:
+        resources = {RESOURCE + resource.name: resource.error for resource in self._resources if resource.error}
+        return resources | {JOB + name: error for name, error in self._restarts.job_errors().items()}

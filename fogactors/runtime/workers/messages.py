@@ -11,6 +11,11 @@ from fogactors.store import AttemptStart
 from fogactors.tasks.capacity import Want
 from fogactors.tasks.tiers import Amount
 from fogactors.tasks.timeshare import QueueUsage
+from fogactors.wire.messages import ErrorInfo
+
+RESOURCE: Final = "resource "
+JOB: Final = "background job "
+"""The prefixes of the names in `WorkerStatus.failures`."""
 
 # -- from a worker process
 
@@ -27,6 +32,7 @@ class Manifest(Struct, frozen=True, tag=True):
         stop_s: The time that the process needs to shut down, in seconds.
         memory_mb: The process's memory usage, in MiB.
         version: The version of an edge site's application, or an empty string.
+        has_child_resources: Whether it has resources that only child processes open.
     """
 
     services: tuple[str, ...]
@@ -37,20 +43,34 @@ class Manifest(Struct, frozen=True, tag=True):
     stop_s: float
     memory_mb: int
     version: str = ""
+    has_child_resources: bool = False
+
+
+class FatalError(Struct, frozen=True, tag=True):
+    """The error because of which the process is exiting. It may be sent instead of a manifest."""
+
+    error: ErrorInfo
 
 
 class WorkerStatus(Struct, frozen=True, tag=True):
     """The state of a worker process. It is sent whenever it changes.
 
     Attributes:
-        is_ready: Whether the process has finished starting.
+        is_ready: Whether the process has finished starting, possibly without some of its resources.
         checks: The results of its readiness checks, by name.
         paused: The executors that an operator has paused.
+        failures: The error of each resource that is not open, and of each background job that keeps failing.
     """
 
     is_ready: bool = False
     checks: dict[str, str] = {}
     paused: tuple[str, ...] = ()
+    failures: dict[str, ErrorInfo] = {}
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the process is ready, and has opened all of its resources."""
+        return self.is_ready and not any(name.startswith(RESOURCE) for name in self.failures)
 
 
 class Surplus(Struct, frozen=True, tag=True):
@@ -79,6 +99,18 @@ class KillRequest(Struct, frozen=True, tag=True):
 
 
 # -- from the parent
+
+
+class ImportRequest(Struct, frozen=True, tag=True):
+    """The first message, which tells a new process to import the application.
+
+    Attributes:
+        release: The directory of the release that an edge site runs, or an empty string for the installed code.
+        checks_resources: Whether to open and close the resources of child processes before sending the manifest.
+    """
+
+    release: str = ""
+    checks_resources: bool = False
 
 
 class Assignment(Struct, frozen=True, tag=True):
@@ -129,6 +161,6 @@ class Restrictions(Struct, frozen=True, tag=True):
 BudgetUpdate = Allowance | Recall | Restrictions
 
 decode_from_worker: Final = msgspec.msgpack.Decoder(
-    Manifest | WorkerStatus | Surplus | UsageReport | StopAll | KillRequest
+    Manifest | FatalError | WorkerStatus | Surplus | UsageReport | StopAll | KillRequest
 ).decode
-decode_from_parent: Final = msgspec.msgpack.Decoder(Assignment | BudgetUpdate).decode
+decode_from_parent: Final = msgspec.msgpack.Decoder(ImportRequest | Assignment | BudgetUpdate).decode

@@ -9,13 +9,13 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, BinaryIO, Final, NoReturn
+from typing import Any, BinaryIO, Final, NoReturn, Protocol
 
 import anyio
 from msgspec import Struct
@@ -29,7 +29,10 @@ from fogactors.runtime.boot import EXIT_STUCK, RESTART, THREAD_WAIT_S, Stopping
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.workers.attempts import REGION_BYTES
 from fogactors.runtime.workers.messages import (
+    RESOURCE,
     Assignment,
+    FatalError,
+    ImportRequest,
     KillRequest,
     Manifest,
     StopAll,
@@ -48,6 +51,8 @@ from fogactors.tasks.process.frames import encode
 from fogactors.tasks.tiers import Amount
 from fogactors.util.clock import loop_time, utc_now
 from fogactors.util.entropy import random_hex
+from fogactors.wire.calls import error_info, summary
+from fogactors.wire.messages import ErrorInfo
 
 CHECK_S: Final = 1.0
 """The interval at which the parent checks that Python code can run in a worker process, in seconds."""
@@ -63,6 +68,8 @@ SLOW_START_S: Final = 30.0
 """The time after which a process that is still starting is reported, in seconds."""
 EXIT_POLL_S: Final = 0.005
 """The interval at which the parent checks whether the fork server has exited, in seconds."""
+APPLICATION: Final = "the application"
+"""The name in `Workers.failures` of the error that prevents a process from starting."""
 BACKOFF: Final = Backoff(first_s=0.2, max_s=10.0)
 
 _SERVER: Final = "FOGACTORS_FORK_SERVER"
@@ -71,6 +78,29 @@ _TMPFS: Final = "/dev/shm"  # noqa: S108
 
 class WorkerExited(FogError):
     """A worker process exited unexpectedly."""
+
+
+class ImportFailed(WorkerExited):
+    """A worker process has not imported the application.
+
+    Attributes:
+        error: The reason, with the traceback or the stack at which the process was stuck.
+        exit_code: The process's exit code, or a negative number if it was killed.
+    """
+
+    def __init__(self, text: str, error: ErrorInfo, exit_code: int) -> None:
+        super().__init__(text)
+        self.error = error
+        self.exit_code = exit_code
+
+
+@dataclass(frozen=True, slots=True)
+class ImportedProcess:
+    """A process that has imported the application, and is waiting for its assignment."""
+
+    process: ForkedProcess
+    manifest: Manifest
+    request: ImportRequest
 
 
 class ForkServer:
@@ -97,14 +127,16 @@ class ForkServer:
         self._pid = pid
         self._pipe = Pipe(ours)
 
-    async def fork(self) -> ForkedProcess:
-        """Start a worker process. Raises `WorkerExited`."""
+    async def fork(self, request: ImportRequest) -> ForkedProcess:
+        """Start a worker process, which imports the application. Raises `WorkerExited`."""
         try:
             if self._has_exited():
                 self._start_again()
-            return await ForkedProcess.fork(self._pipe)
+            process = await ForkedProcess.fork(self._pipe)
         except (OSError, EOFError) as error:
             raise WorkerExited(f"a worker process could not be started: {str(error) or 'no reply'}") from error
+        process.channel.send_nowait(encode(request))
+        return process
 
     def close(self) -> None:
         """Stop the server, which kills any remaining worker processes."""
@@ -130,22 +162,37 @@ class ForkServer:
         self._pid = self._process.pid
 
 
-async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
-    """Start a process, and wait for it to import the application. The manifest is `None` if the process has exited."""
-    process = await server.fork()
+async def load(server: ForkServer, request: ImportRequest, timeout_s: float = inf) -> ImportedProcess:
+    """Start a process, and wait for it to import the application.
+
+    Raises:
+        ImportFailed: The process has exited, or was killed after `timeout_s` seconds.
+        WorkerExited: No process could be started.
+    """
+    process = await server.fork(request)
     try:
-        frame = await process.channel.receive()
-        message = decode_from_worker(frame)
-        if isinstance(message, Manifest):
-            return process, message
-    except EOFError:
-        with anyio.move_on_after(REAP_S):  # Let the process finish printing its error.
-            await process.wait()
+        with anyio.move_on_after(timeout_s):
+            return ImportedProcess(process, await _receive_manifest(process), request)
+        text = f"the application did not finish loading within {timeout_s:g} s"
+        stack = "\n".join(await process.stacks())
+        raise ImportFailed(text, ErrorInfo(type="TimeoutError", message=text, traceback=stack), -signal.SIGKILL)
     except BaseException:
         await process.kill()
         raise
-    await process.kill()
-    return process, None
+
+
+async def _receive_manifest(process: ForkedProcess) -> Manifest:
+    message = None
+    with suppress(EOFError):
+        message = decode_from_worker(await process.channel.receive())
+    if isinstance(message, Manifest):
+        return message
+
+    with anyio.move_on_after(REAP_S):  # Let the process finish printing its error.
+        await process.wait()
+    text = f"the worker process {process.describe_exit()} while importing the application"
+    error = message.error if isinstance(message, FatalError) else ErrorInfo(type=WorkerExited.__name__, message=text)
+    raise ImportFailed(text, error, process.returncode or 1)
 
 
 def _shared_memory(size: int) -> BinaryIO:
@@ -174,6 +221,8 @@ class _ProcessState:
     started_at: float = inf
     starts: int = 0
     """The number of starts since a process was last ready."""
+    error: ErrorInfo | None = None
+    """The reason why the latest process exited, until its replacement is ready."""
     interrupted: list[AttemptStart] = field(default_factory=list[AttemptStart])
 
     @property
@@ -182,45 +231,62 @@ class _ProcessState:
         return f"worker-process-{self.index + 1}"
 
 
+class WorkerGroup(Protocol):
+    """The worker processes of a command, as its main process sees them. See `Workers`."""
+
+    instance: str
+
+    def running(self, url: str, stopping: Stopping, events: Events) -> AbstractAsyncContextManager[None]: ...
+    async def wait_ready(self) -> None: ...
+    async def replace(self) -> None: ...
+    def checks(self) -> dict[str, str]: ...
+    def problems(self) -> tuple[str, ...]: ...
+    def resource_problems(self) -> tuple[str, ...]: ...
+
+
 class Workers:
     """The worker processes of one command. Each has a separate root supervisor, so that their restarts are independent.
 
     Args:
         server: The fork server.
-        first: The process that has sent the manifest, which becomes the first worker process.
-        manifest: The description of the application.
+        first: The process that becomes the first worker process.
         settings: The parent's settings.
         shares: The capacity of each process.
         local: The largest task that waits only for its own process.
         reloads: If true, a process that fails to start waits for `reload` instead of stopping the command.
+        persists: If true, a process that fails to start is always restarted instead.
 
     Attributes:
         instance: The ID that the heartbeats of all the processes share.
+        last_exit: The reason why a process last exited unexpectedly, or `None` if none has.
     """
 
     def __init__(
         self,
         server: ForkServer,
-        first: ForkedProcess,
-        manifest: Manifest,
+        first: ImportedProcess,
         settings: Settings,
         shares: list[Amount],
         local: Amount,
         *,
-        reloads: bool,
+        reloads: bool = False,
+        persists: bool = False,
     ) -> None:
         self.instance = random_hex(4)
-        self._stop_s = manifest.stop_s + 1
+        self.last_exit: ErrorInfo | None = None
+        self._stop_s = first.manifest.stop_s + 1
         self._server = server
-        self._manifest = manifest
+        self._manifest = first.manifest
+        self._request = first.request
         self._settings = settings
         self._shares = shares
         self._local = local
         self._reloads = reloads
         self._states = [_ProcessState(index) for index in range(len(shares))]
-        self._states[0].loaded = first
+        self._states[0].loaded = first.process
         self._allocator = Allocator(shares, local, self._send)
-        self._has_started = False
+        self._may_give_up = not persists
+        """Whether a process that fails to start stops the command. This is false once a process has been ready."""
         self._is_reloading = False
         self._has_reloaded = False
         self._changed = anyio.Event()
@@ -241,8 +307,8 @@ class Workers:
                         await self._stop()
 
     async def wait_ready(self) -> None:
-        """Wait until every process has finished starting."""
-        while not all(state.status.is_ready for state in self._states):
+        """Wait until every process has finished starting, and has opened its resources."""
+        while not all(state.status.is_complete for state in self._states):
             await self._changed.wait()
 
     async def reload(self) -> None:
@@ -263,7 +329,7 @@ class Workers:
             WorkerExited: A successor is unusable, or the worker is stopping. No further process is replaced.
         """
         # Start with the processes that are not working, so that a bad release cannot stop one more on each attempt.
-        for state in sorted(self._states, key=lambda state: state.status.is_ready):
+        for state in sorted(self._states, key=lambda state: state.status.is_complete):
             successor = await self._load_successor()
             with anyio.CancelScope(shield=True):  # The actor's shutdown timeout bounds this wait.
                 async with self._replacing:
@@ -273,17 +339,41 @@ class Workers:
                         raise WorkerExited("the worker is shutting down")
                     state.loaded = successor
                     await self._start_root(state)
-            while not state.status.is_ready:
+            while not state.status.is_complete:
                 await self._changed.wait()
 
     async def _load_successor(self) -> ForkedProcess:
-        process, manifest = await load(self._server)
-        if manifest is None:
-            raise WorkerExited(f"the new process {process.describe_exit()} while importing the application")
+        successor = await load(self._server, self._request)
+        manifest = successor.manifest
         if (manifest.services, manifest.urls) != (self._manifest.services, self._manifest.urls):
-            await process.kill()
+            await successor.process.kill()
             raise WorkerExited("the names or URLs of the services have changed, which requires a restart")
-        return process
+        return successor.process
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether every process has started, even without some resources, and has a running event loop."""
+        blocked_s = self._settings.heartbeat.loop_blocked_s
+        return all(state.status.is_ready and state.unresponsive_s < blocked_s for state in self._states)
+
+    async def stacks(self) -> str:
+        """Return the stacks of the application's code in the first process."""
+        process = self._states[0].process
+        return "\n".join(await process.stacks()) if process else ""
+
+    def failures(self) -> dict[str, ErrorInfo]:
+        """Return the errors of the failing resources and jobs, and of a process that cannot start, by name."""
+        failures: dict[str, ErrorInfo] = {}
+        for state in self._states:
+            failures |= state.status.failures
+            if state.error is not None and state.starts > FAILED_STARTS:
+                failures[APPLICATION] = state.error
+        return failures
+
+    def resource_problems(self) -> tuple[str, ...]:
+        """Describe each resource that a process cannot open."""
+        failures = self.failures().items()
+        return tuple(f"{name} is not open: {summary(error)}" for name, error in failures if name.startswith(RESOURCE))
 
     def checks(self) -> dict[str, str]:
         """Return the readiness checks of the healthiest process, because a restart is not an outage."""
@@ -324,26 +414,35 @@ class Workers:
         """Run one process until it exits or the actor is stopped. Raises `WorkerExited` if it must be restarted."""
         state.starts += 1
         state.started_at = loop_time()
-        process: Any = state.loaded
+        process = state.loaded
         state.loaded = None
-        manifest = self._manifest
         if process is None:
             async with move_on_when(actor.ctx.wait_stop):
-                process, manifest = await load(self._server)
+                process = await self._load_replacement(state)
         if process is None:
             return
 
         try:
-            if manifest is not None:
-                if self._reloads and manifest.services != self._manifest.services:
-                    self._stopping.request(RESTART)  # The parent has registered the old services.
-                    return
-                await self._supervise(state, process, actor)
+            await self._supervise(state, process, actor)
         finally:
             await process.kill()
             was_ready = state.status.is_ready
             self._clear(state)
         self._handle_exit(state, process, actor, was_ready=was_ready)
+
+    async def _load_replacement(self, state: _ProcessState) -> ForkedProcess | None:
+        """Return a new process that has imported the application. Raises `WorkerExited` if this must be retried."""
+        try:
+            imported = await load(self._server, self._request)
+        except ImportFailed as failure:
+            state.error = failure.error
+            self._handle_failed_start(state, failure, failure.exit_code)
+            return None
+        if self._reloads and imported.manifest.services != self._manifest.services:
+            self._stopping.request(RESTART)  # The parent has registered the old services.
+            await imported.process.kill()
+            return None
+        return imported.process
 
     def _clear(self, state: _ProcessState) -> None:
         """Forget a process that has exited, and release its capacity and its attempts."""
@@ -362,15 +461,29 @@ class Workers:
             is_shutdown = self._stopping.event.is_set() and not self._is_reloading
             if is_shutdown and self._stopping.code == 0 and code != -signal.SIGTERM:
                 self._stopping.code = code if code >= 0 else EXIT_STUCK
-        elif not was_ready and self._reloads:
+            return
+
+        is_stuck = code == EXIT_STUCK or actor.has_killed
+        outcome = "was stuck" if is_stuck else process.describe_exit()
+        exited = WorkerExited(f"worker process {process.pid} {outcome}")
+        state.error = state.error or error_info(exited)
+        if was_ready:
+            self.last_exit = state.error
+            raise exited
+        self._handle_failed_start(state, exited, code)
+
+    def _handle_failed_start(self, state: _ProcessState, exited: WorkerExited, code: int) -> None:
+        """Wait for a reload, stop the command, or raise `exited` so that the process is restarted."""
+        self.last_exit = state.error
+        if self._stopping.event.is_set():
+            return
+        if self._reloads:
             if state.index == 0:
-                print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
-        elif not was_ready and not self._has_started and code in FATAL_CODES:
+                print(f"fogactors: {exited}; waiting for a change", file=sys.stderr)
+        elif self._may_give_up and code in FATAL_CODES:
             self._stopping.request(code)
-        elif code == EXIT_STUCK or actor.has_killed:
-            raise WorkerExited(f"worker process {process.pid} was stuck")
         else:
-            raise WorkerExited(f"worker process {process.pid} {process.describe_exit()}")
+            raise exited
 
     async def _supervise(self, state: _ProcessState, process: ForkedProcess, actor: WorkerProcess) -> None:
         """Serve a process until it exits."""
@@ -440,10 +553,13 @@ class Workers:
                         state.status = message
                         state.paused = message.paused
                         if message.is_ready:
-                            self._has_started = True
+                            self._may_give_up = False
+                            state.error = None
                             state.starts = 0
                         self._changed.set()
                         self._changed = anyio.Event()
+                    case FatalError(error):
+                        state.error = error
                     case StopAll(code):
                         self._stopping.request(code)
                     case KillRequest(interrupted):

@@ -1,4 +1,4 @@
-"""Report frozen and failing worker processes to `fogactors status`.
+"""Report frozen and failing worker processes, and their failing resources, to `fogactors status`.
 
 Such a process cannot report itself, and may have no healthy sibling. The parent therefore writes a heartbeat, but only
 while there is a problem, so that a healthy worker needs no additional connection.
@@ -16,7 +16,7 @@ from fogactors.errors import StoreError
 from fogactors.roles.restarts import RestartTracker
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
-from fogactors.runtime.workers.parent import CHECK_S, Workers
+from fogactors.runtime.workers.parent import CHECK_S, WorkerGroup
 from fogactors.store import Store
 from fogactors.util.clock import loop_time
 from fogactors.wire.messages import Heartbeat
@@ -25,17 +25,17 @@ WITHDRAW_S: Final = 1.0
 """The timeout for deleting the heartbeat, in seconds. If that fails, the heartbeat expires."""
 
 
-async def report_problems(workers: Workers, restarts: RestartTracker, settings: Settings, name: str) -> None:
+async def report_problems(workers: WorkerGroup, restarts: RestartTracker, settings: Settings, name: str) -> None:
     """Publish the problems of the processes until cancelled. `name` is the worker's name, such as `worker-shop`."""
     while True:
         await anyio.sleep(CHECK_S)
-        if workers.problems() or restarts.restarting_actors():
+        if workers.problems() or workers.resource_problems() or restarts.restarting_actors():
             async with connect(settings, "parent") as clients:
                 await _report_until_recovered(workers, restarts, settings, clients.store, f"{name}-parent")
 
 
 async def _report_until_recovered(
-    workers: Workers, restarts: RestartTracker, settings: Settings, store: Store, role: str
+    workers: WorkerGroup, restarts: RestartTracker, settings: Settings, store: Store, role: str
 ) -> None:
     config = settings.heartbeat
     beat = Heartbeat(node=settings.node.name, role=role, at=store.clock.now(), instance=workers.instance)
@@ -55,11 +55,14 @@ async def _report_until_recovered(
     try:
         while True:
             problems = workers.problems()
+            resources = workers.resource_problems()
             restarting = restarts.restarting_actors()
-            if not (problems or restarting):
+            if not (problems or resources or restarting):
                 return
-            if problems != beat.process_problems or restarting != beat.restarting_actors or loop_time() >= due:
+            reported = (beat.process_problems, beat.resource_problems, beat.restarting_actors)
+            if (problems, resources, restarting) != reported or loop_time() >= due:
                 beat.process_problems = problems
+                beat.resource_problems = resources
                 beat.restarting_actors = restarting
                 due = loop_time() + config.interval_s
                 await anyio.to_thread.run_sync(write, abandon_on_cancel=True)

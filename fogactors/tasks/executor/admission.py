@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 
@@ -18,6 +18,7 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Moved, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
+from fogactors.tasks.placement import place
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
 from fogactors.tasks.tiers import Amount
@@ -28,6 +29,8 @@ from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import DeadLetter, Priority, Reason, TaskMessage
 from fogactors.wire.topology import delayed_s
+
+N = TypeVar("N", int, float)
 
 GROWTH_BYTES: Final = 1024
 """The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
@@ -109,13 +112,17 @@ class Admission:
         self, task: TaskMessage, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float
     ) -> HeldTask:
         definition = self._definition(task)
+        tier = subscription.source.tier
+        if task.site and definition is not UNKNOWN_TASK:
+            limit_to_definition(task, definition, self._config.time_limit_s)
+            tier = self._defined_tier(definition, tier)
         limit_s = definition.time_limit_of(task) or self._config.time_limit_s
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
 
         # If there are several reasons not to run the task, the last one takes precedence.
         outcome: Outcome | None = self._check_definition(task, definition, limit_s)
-        amount = self._amount(task, definition, subscription.source.tier)
+        amount = self._amount(task, definition, tier)
         if _has_custom_size(task, definition) and not self._capacity.size.fits(amount):
             outcome = TooLarge(f"the task needs {amount}, but this worker has only {self._capacity.size}")
         is_stored = subscription.source.is_stored
@@ -163,6 +170,12 @@ class Admission:
             return self._capacity.size
         return amount
 
+    def _defined_tier(self, definition: TaskDef[..., Any], tier: str) -> str:
+        """Return the tier of a task's queue, or the tier in the task's definition if that one is lighter."""
+        options = definition.settings
+        defined = place(self._tiers, options.tier, options.cpu, options.memory_mb, is_service=True)
+        return next((name for name in self._tiers.names if name in (tier, defined)), tier)
+
     def _should_pin(self, task: TaskMessage, priority: Priority) -> bool:
         # Before RabbitMQ 4.3, a returned task goes to the back of its queue, so a large task could starve.
         if task.cpu is None and task.memory_mb is None:
@@ -201,6 +214,21 @@ class Admission:
         if task.crashes > CRASHES_ALLOWED:
             # Republishing resets the broker's delivery count, so the message carries the earlier crashes.
             raise WorkerLost(DIED)
+
+
+def limit_to_definition(task: TaskMessage, definition: TaskDef[..., Any], default_limit_s: float) -> None:
+    """Cap the CPU, the memory and the time limit of a task from an edge site, which is untrusted."""
+    options = definition.settings
+    task.cpu = _at_most(task.cpu, options.cpu)
+    task.memory_mb = _at_most(task.memory_mb, options.memory_mb)
+    if task.time_limit:
+        task.time_limit = min(task.time_limit, options.time_limit or default_limit_s)
+
+
+def _at_most(requested: N | None, defined: N | None) -> N | None:
+    if defined is not None and requested is not None and 0 < requested < defined:
+        return requested
+    return defined
 
 
 def _has_custom_size(task: TaskMessage, definition: TaskDef[..., Any]) -> bool:

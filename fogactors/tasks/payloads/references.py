@@ -23,6 +23,7 @@ MAX_NAME_BYTES: Final = 200
 _BODY: Final = r"payload:(json|bytes|file):([0-9a-f]{32}):([0-9]{1,15}):([A-Za-z0-9%_.~-]{0,600})"
 _ENCODED: Final = re.compile(rb'"\\u0024%b"' % _BODY.encode())
 _DECODED: Final = re.compile(rf"\${_BODY}")
+_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _UNSAFE: Final = re.compile(r"[/\\:\x00-\x1f\x7f]")
 
 has_references: Final = cast("Callable[[Raw | bytes], object | None]", _ENCODED.search)
@@ -80,12 +81,24 @@ def total_size(raw: bytes) -> int:
 
 
 def iter_untrusted(raw: bytes) -> Iterator[Reference]:
-    """Yield each occurrence of a reference. Raises `ValueError` if inlining them could create other references."""
+    """Yield each string that `Reference.parse` accepts, as a `File` parameter would when it decodes `raw`.
+
+    Raises:
+        ValueError: `raw` is not JSON, or the other functions in this module would find different references in it.
+    """
     json.decode(raw, type=Raw)
-    for match in _ENCODED.finditer(raw):
-        if raw.endswith(b"\\", 0, match.start()):
-            raise ValueError("a payload reference is part of another string")
-        yield _parsed(match)
+    if b"$" not in raw and b"\\u0024" not in raw:  # JSON has no other spelling of a dollar sign.
+        return
+    for match in _STRING.finditer(raw):
+        string = match[0]
+        reference = Reference.parse(json.decode(string))
+        if reference is None:
+            if has_references(string):
+                raise ValueError("a payload reference is part of another string")
+        elif _ENCODED.fullmatch(string):
+            yield reference
+        else:
+            raise ValueError("a string imitates a payload reference")
 
 
 def substitute(raw: Raw | bytes, replacement: Callable[[Reference], bytes]) -> bytes:

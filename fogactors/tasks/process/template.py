@@ -23,11 +23,13 @@ from fogactors.tasks.process.forkserver import ProcessGroup
 from fogactors.tasks.process.frames import Failed, Initialize, decode_reply, encode
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.process.native_threads import THREADS_VARIABLE
+from fogactors.tasks.release_files import FILES_DIR
 from fogactors.util.timings import Timings
 
 EXIT_POLL_S: Final = 0.005
 KILL_S: Final = 1.0
 """The timeout for a killed template to exit, in seconds."""
+_INHERITED: Final = (CACHE_DIR, FILES_DIR)
 _STDERR: Final = 2
 
 _log: Final = logging.getLogger("fogactors.processes")
@@ -160,7 +162,7 @@ class Template:
 
 def _spawn(path: list[str]) -> tuple[subprocess.Popen[bytes], Pipe]:
     """Start a template process that imports modules from `path`, and return it with its socket. Raises `OSError`."""
-    env = {name: value for name, value in os.environ.items() if name == CACHE_DIR or not name.startswith("FOGACTORS_")}
+    env = {name: value for name, value in os.environ.items() if name in _INHERITED or not name.startswith("FOGACTORS_")}
     ours, theirs = socket.socketpair()
     pipe = Pipe(ours)
     with theirs, ExitStack() as on_error:

@@ -12,8 +12,8 @@ from fogactors.core import Events
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.workers.attempts import SharedAttempts
-from fogactors.runtime.workers.messages import Manifest
-from fogactors.runtime.workers.parent import Workers
+from fogactors.runtime.workers.messages import ImportRequest, Manifest
+from fogactors.runtime.workers.parent import ImportedProcess, Workers
 from fogactors.tasks.process.forked import ForkedProcess, Pipe
 from fogactors.tasks.process.forkserver import NUMBER
 from fogactors.tasks.process.frames import encode
@@ -54,7 +54,7 @@ class OneFork:
     def __init__(self, process: ForkedProcess) -> None:
         self._processes = [process]
 
-    async def fork(self) -> ForkedProcess:
+    async def fork(self, _: ImportRequest) -> ForkedProcess:
         if not self._processes:
             await anyio.sleep_forever()
         return self._processes.pop()
@@ -66,7 +66,8 @@ async def test_only_a_dead_process_loses_its_attempts_in_shared_memory():
         survivor = Peer(stack)
         victim = Peer(stack)
         server = OneFork(victim.process)
-        workers = Workers(server, survivor.process, MANIFEST, Settings(), [SHARE] * 2, SHARE, reloads=False)
+        first = ImportedProcess(survivor.process, MANIFEST, ImportRequest())
+        workers = Workers(server, first, Settings(), [SHARE] * 2, SHARE)
         async with workers.running("", Stopping(60), Events()):
             survivor_view = await survivor.attempts(0)
             victim_view = await victim.attempts(1)

@@ -1,0 +1,169 @@
+"""`fogactors site deploy` and `fogactors site rollback`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Final
+
+import anyio.to_thread
+import typer
+
+from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings
+from fogactors.cli.files import progress_bars
+from fogactors.errors import AccessRefused, StoreRejected
+from fogactors.ops.formats import count_of
+from fogactors.ops.releases.build import build_release, upload_release
+from fogactors.ops.releases.fleet import SiteRelease, read_releases, select_sites
+from fogactors.ops.releases.rollout import SiteOutcome, SiteRollout, check_sites
+from fogactors.runtime.boot import print_stderr
+from fogactors.runtime.connect import connect
+from fogactors.runtime.observe.terminal import create_console
+from fogactors.util.clock import loop_time
+from fogactors.util.text import listed, printable
+from fogactors.wire.binary import format_size
+from fogactors.wire.releases import release_name
+
+EXIT_FAILED: Final = 1
+TIMEOUT_S: Final = 120.0
+REPEAT_S: Final = 10.0
+"""The minimum interval between two lines about the same stage of a site, in seconds."""
+
+Sites = Annotated[list[str] | None, typer.Option("--site", metavar="NAME", help="Select a site. Can be repeated.")]
+Labeled = Annotated[
+    list[str] | None, typer.Option("--label", metavar="LABEL", help="Select the sites with a label. Can be repeated.")
+]
+AllSites = Annotated[bool, typer.Option("--all", help="Select all sites.")]
+Timeout = Annotated[
+    float,
+    typer.Option("--timeout", metavar="SECONDS", min=1, max=86_400, help="The time for the import, and for startup."),
+]
+
+
+@in_loop
+async def deploy(
+    wheels: Annotated[
+        list[Path], typer.Argument(metavar="WHEEL...", help="The application's wheel, and any of its dependencies.")
+    ],
+    files: Annotated[
+        list[Path] | None,
+        typer.Option("--file", metavar="PATH", help="Include a file for `release_file`. Can be repeated."),
+    ] = None,
+    names: Sites = None,
+    labels: Labeled = None,
+    everything: AllSites = False,
+    batch_size: Annotated[
+        int, typer.Option("--batch-size", metavar="N", min=1, help="After the first site, update N at a time.")
+    ] = 10,
+    timeout_s: Timeout = TIMEOUT_S,
+    json: Json = False,
+) -> int:
+    """Install a release at edge sites, and stop at the first site where it fails.
+
+    That site keeps its current release, and the command exits 1. Offline sites get the release when they reconnect."""
+    settings = remote_settings()
+    bundle = await anyio.to_thread.run_sync(build_release, wheels, files or ())
+    release = bundle.manifest
+    async with connect(settings, "site") as clients:
+        with _requiring_operator():
+            selected = await select_sites(clients, names or (), labels or (), everything)
+            sites = await read_releases(clients.store, selected)
+            check_sites(release, list(sites.values()))
+
+            size = format_size(sum(file.size for file in release.files))
+            content = f"{count_of(len(release.files), 'file')}, {size}"
+            print_stderr(f"deploying {release.id} ({content}) to {count_of(len(selected), 'site')}")
+            with progress_bars():
+                await upload_release(clients, bundle)
+            with _showing_progress(len(selected)) as on_progress:
+                outcomes = await SiteRollout(clients.store, timeout_s, on_progress).deploy(
+                    release, selected, batch_size
+                )
+    return _report(outcomes, json)
+
+
+@in_loop
+async def rollback(
+    names: Sites = None,
+    labels: Labeled = None,
+    everything: AllSites = False,
+    timeout_s: Timeout = TIMEOUT_S,
+    json: Json = False,
+) -> int:
+    """Undo the latest deployment to the selected sites.
+
+    Each site that it has reached returns to its previous release. Exits 1 if a site fails."""
+    async with connect(remote_settings(), "site") as clients:
+        with _requiring_operator():
+            selected = await select_sites(clients, names or (), labels or (), everything)
+            with _showing_progress(len(selected)) as on_progress:
+                outcomes = await SiteRollout(clients.store, timeout_s, on_progress).roll_back(selected)
+    return _report(outcomes, json)
+
+
+@contextmanager
+def _requiring_operator() -> Generator[None]:
+    try:
+        yield
+    except StoreRejected as error:
+        raise AccessRefused(f"releases require a user with the role operator or admin ({error})") from error
+
+
+@contextmanager
+def _showing_progress(total: int) -> Generator[Callable[[SiteRelease], None]]:
+    """Yield a function that prints each new stage of a site. On a terminal, it also updates a progress bar."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn  # This import is slow.
+
+    printed: dict[str, tuple[str, str, float]] = {}
+    finished: set[str] = set()
+    columns = (BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False))
+    is_terminal = sys.stderr.isatty()
+    with Progress(*columns, console=create_console(stderr=True), transient=True, disable=not is_terminal) as bar:
+        row = bar.add_task("", total=total)
+
+        def show(site: SiteRelease) -> None:
+            line = f"{site.name}: {site.progress}"
+            if site.state in ("done", "failed", "offline"):
+                finished.add(site.name)
+            bar.update(row, completed=len(finished), description=printable(line))
+            if site.state in ("pending", "failed", "offline"):  # The summary describes these.
+                return
+            state, last_line, printed_at = printed.get(site.name, ("", "", 0.0))
+            if site.state != state or (line != last_line and not is_terminal and loop_time() > printed_at + REPEAT_S):
+                printed[site.name] = (site.state, line, loop_time())
+                print_stderr(line)
+
+        try:
+            yield show
+        except anyio.get_cancelled_exc_class():
+            print_stderr("interrupted; sites that have received the release continue; repeat the command to resume")
+            raise
+
+
+def _report(outcomes: Sequence[SiteOutcome], json: bool) -> int:
+    if json:
+        print_json(outcomes)
+    else:
+        for outcome in outcomes:
+            for line in _describe(outcome):
+                print_line(line)
+    if skipped := [outcome for outcome in outcomes if outcome.state == "skipped"]:
+        names = listed(outcome.site for outcome in skipped)
+        print_stderr(f"unchanged, because {skipped[0].release} has not reached them: {names}")
+    return EXIT_FAILED if any(outcome.state == "failed" for outcome in outcomes) else 0
+
+
+def _describe(outcome: SiteOutcome) -> list[str]:
+    release = release_name(outcome.release)
+    match outcome.state:
+        case "done":
+            return [f"{outcome.site} runs {release}"]
+        case "pending":
+            return [f"{outcome.site} is offline, and switches to {release} when it reconnects"]
+        case "failed":
+            traceback = [f"  {line}" for line in outcome.traceback.splitlines()]
+            return [f"{outcome.site} has not switched to {release}: {outcome.error}", *traceback]
+        case "skipped":
+            return []

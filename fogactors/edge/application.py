@@ -1,0 +1,310 @@
+"""The worker processes of an edge site, which must stay reachable even if its application cannot run.
+
+The site's main process runs the broker, the store and the uplink, and never imports the application. If the import
+fails or hangs, this module retries it. It also replaces the processes when the site receives a release.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import asynccontextmanager
+from typing import Final
+
+import anyio
+from anyio.abc import TaskStatus
+from msgspec.structs import replace
+
+from fogactors.core import Backoff, Events
+from fogactors.core.scopes import background
+from fogactors.edge.backlog import save_local_services, saved_local_services
+from fogactors.embedded.journal import Journal
+from fogactors.errors import FogError
+from fogactors.roles.health import PROGRAM
+from fogactors.runtime.boot import RESTART, Stopping, print_stderr
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.workers.messages import ImportRequest
+from fogactors.runtime.workers.parent import (
+    APPLICATION,
+    EXIT_MARGIN_S,
+    ForkServer,
+    ImportedProcess,
+    ImportFailed,
+    WorkerExited,
+    Workers,
+    load,
+)
+from fogactors.tasks.resources import SLOW
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng, random_hex
+from fogactors.wire.calls import error_info, summary
+from fogactors.wire.messages import ErrorInfo
+
+RETRY: Final = Backoff(first_s=1.0, max_s=300.0)
+IMPORT_S: Final = 600.0
+"""The timeout for each retry of the import, in seconds."""
+STABLE_S: Final = 10.0
+"""The time in seconds for which a release must be healthy to be accepted, or keep failing to be rejected early."""
+CHECK_S: Final = 0.1
+
+
+class UnhealthyRelease(FogError):
+    """A release has not become healthy. `error` has the application's traceback, if there is one."""
+
+    def __init__(self, error: ErrorInfo, part: str = "") -> None:
+        super().__init__(f"{part} has failed: {summary(error)}" if part else summary(error))
+        self.error = error
+
+
+class SiteApplication:
+    """The site's worker processes. Each release has a separate `Workers` object, and at most one of them is running.
+
+    Args:
+        server: The fork server.
+        create: A function that returns the workers for a process that has imported the application.
+        journal: The site's journal, which records the names of the services.
+        settings: The site's settings.
+        request: The request that imports the current release.
+        first: The process that has imported it at startup, if that has succeeded.
+        error: The reason why it has not.
+
+    Attributes:
+        services: The services that run at the site. If the import has failed, these are the last known ones.
+        knows_services: Whether the application has ever been imported, so that `services` is complete.
+        version: The version of the application that was imported last, or an empty string.
+    """
+
+    def __init__(
+        self,
+        server: ForkServer,
+        create: Callable[[ImportedProcess], Workers],
+        journal: Journal,
+        settings: Settings,
+        request: ImportRequest,
+        first: ImportedProcess | None,
+        error: ErrorInfo | None,
+    ) -> None:
+        self.instance = random_hex(4)
+        saved = saved_local_services(journal)
+        self.services = first.manifest.services if first else tuple(saved or ())
+        self.knows_services = first is not None or saved is not None
+        self.version = ""
+        self._server = server
+        self._create = create
+        self._journal = journal
+        self._other_services = settings.uplink.local
+        self._request = request
+        self._first = first
+        self._error = error
+
+        self._workers: Workers | None = None
+        self._must_stop = anyio.Event()
+        self._stopped = anyio.Event()
+        self._lock = anyio.Lock()
+        """The lock that is held while the workers are being started or replaced."""
+        self._retry = anyio.CancelScope()
+
+    # -- the interface of `WorkerGroup`
+
+    @asynccontextmanager
+    async def running(self, url: str, stopping: Stopping, events: Events) -> AsyncGenerator[None]:
+        """Keep the processes running, and drain them when the block exits."""
+        self._url = url
+        self._stopping = stopping
+        self._events = events
+        async with anyio.create_task_group() as self._tasks:
+            if self._first is not None:
+                await self._start(self._first)
+            try:
+                async with background(self._keep_running):
+                    yield
+            finally:
+                await self._stop()
+
+    async def wait_ready(self) -> None:
+        """Wait until the processes have started, unless the application cannot be imported."""
+        if self._workers is not None:
+            await self._workers.wait_ready()
+
+    async def replace(self) -> None:
+        """Replace the processes with new ones of the same release. Raises `WorkerExited`."""
+        if self._lock.locked() and self._workers is not None:
+            raise WorkerExited("a release is being started")
+        if self._workers is None:
+            self._retry.cancel()
+            raise WorkerExited("none are running; importing the application again")
+        await self._workers.replace()
+
+    def checks(self) -> dict[str, str]:
+        return self._workers.checks() if self._workers else {PROGRAM: "the application is not running"}
+
+    def problems(self) -> tuple[str, ...]:
+        return self._workers.problems() if self._workers else ()
+
+    def resource_problems(self) -> tuple[str, ...]:
+        return self._workers.resource_problems() if self._workers else ()
+
+    def failures(self) -> dict[str, ErrorInfo]:
+        """Return the errors of the application and of its failing resources and jobs, by name."""
+        if self._workers is not None:
+            return self._workers.failures()
+        return {APPLICATION: self._error} if self._error else {}
+
+    # -- retrying
+
+    async def _keep_running(self) -> None:
+        rng = new_rng()
+        failures = 0
+        while True:
+            with anyio.CancelScope() as self._retry:
+                if self._workers is not None:
+                    failures = 0
+                    await self._stopped.wait()
+                elif self._error is not None:
+                    delay_s = RETRY.delay(failures, rng)
+                    failures += 1
+                    print_stderr(f"the site is running without its application, and retries in {delay_s:.0f} s")
+                    await anyio.sleep(delay_s)
+            with anyio.CancelScope() as self._retry:
+                async with self._lock:
+                    if self._workers is None and not self._stopping.event.is_set():
+                        await self._start_current(IMPORT_S)
+            await anyio.sleep(CHECK_S)
+
+    async def _start_current(self, timeout_s: float) -> None:
+        try:
+            imported = await self._import(self._request, timeout_s)
+            await self._start(imported)
+        except UnhealthyRelease as failure:
+            self._error = failure.error
+
+    async def _import(self, request: ImportRequest, timeout_s: float) -> ImportedProcess:
+        """Import the application in a new process. Raises `UnhealthyRelease`."""
+        try:
+            imported = await load(self._server, request, timeout_s)
+        except ImportFailed as failure:
+            raise UnhealthyRelease(failure.error) from None
+        except WorkerExited as failure:
+            raise UnhealthyRelease(error_info(failure)) from None
+
+        services = {*imported.manifest.services, *self._other_services}
+        if services != {*self.services, *self._other_services} or not self.knows_services:
+            await imported.process.kill()
+            await self._change_services(services)
+        return imported
+
+    async def _change_services(self, services: Collection[str]) -> None:
+        """Restart the site, because the names determine which queues it forwards. This method never returns."""
+        names = ", ".join(sorted(services))
+        if self._workers is not None:
+            text = f"it has the services {names}, but a release cannot rename the services of a running site"
+            raise UnhealthyRelease(ErrorInfo(type="", message=text))
+        print_stderr(f"restarting with the services {names}")
+        save_local_services(self._journal, services)
+        self._stopping.request(RESTART)
+        await anyio.sleep_forever()
+
+    async def _start(self, imported: ImportedProcess) -> Workers:
+        try:
+            workers = self._create(imported)
+        except FogError as error:
+            await imported.process.kill()
+            raise UnhealthyRelease(error_info(error)) from None
+        self._stopping.budget_s = imported.manifest.stop_s + EXIT_MARGIN_S
+        self.version = imported.manifest.version
+        with anyio.CancelScope(shield=True):  # This only starts the supervisors.
+            await self._tasks.start(self._serve, workers)
+        return workers
+
+    async def _serve(self, workers: Workers, task_status: TaskStatus[None]) -> None:
+        self._must_stop = anyio.Event()
+        self._stopped = anyio.Event()
+        try:
+            async with workers.running(self._url, self._stopping, self._events):
+                self._workers = workers
+                task_status.started()
+                await self._must_stop.wait()
+        finally:
+            self._workers = None
+            self._stopped.set()
+
+    async def _stop(self) -> None:
+        if self._workers is not None:
+            self._must_stop.set()
+            with anyio.CancelScope(shield=True):  # The processes' shutdown timeout bounds this wait.
+                await self._stopped.wait()
+
+    # -- releases
+
+    async def switch(self, directory: str, timeout_s: float, commit: Callable[[], None]) -> None:
+        """Replace the processes with those of another release, and go back if they do not become healthy.
+
+        Args:
+            directory: The directory of the release, or an empty string for the code in the site's environment.
+            timeout_s: The timeout in seconds for the import, and then for becoming healthy.
+            commit: A function that makes the release the current one. If it fails, the processes go back too.
+
+        Raises:
+            UnhealthyRelease: The release has failed, and the previous one has been started again.
+        """
+        request = ImportRequest(directory)
+        self._retry.cancel()  # A hanging import must not delay its fix.
+        async with self._lock:
+            # The old processes keep working during the import. They must stop before the new ones open their
+            # resources, which may need the same device or port.
+            imported = await self._import(request, timeout_s)
+            was_running = self._workers is not None
+            known_failures = self.failures().keys() - {APPLICATION}
+            try:
+                await self._stop()
+                if imported.manifest.has_child_resources:
+                    checked = await self._import(replace(request, checks_resources=True), timeout_s)
+                    await checked.process.kill()
+                workers = await self._start(imported)
+                await _wait_until_healthy(workers, known_failures, timeout_s)
+                if self._stopping.event.is_set():  # The site tries again after its restart.
+                    await anyio.sleep_forever()
+                commit()
+            except Exception:
+                await self._stop()
+                await imported.process.kill()
+                if was_running:
+                    await self._start_current(timeout_s)
+                    with anyio.move_on_after(STABLE_S):
+                        await self.wait_ready()
+                raise
+            self._request = request
+            self._error = None
+
+
+async def _wait_until_healthy(workers: Workers, known_failures: Collection[str], timeout_s: float) -> None:
+    """Wait until the workers have been healthy for a while. Raises `UnhealthyRelease`.
+
+    A resource or a job that was already failing is ignored, because an unplugged sensor must not prevent updates.
+    """
+    stable_s = min(STABLE_S, timeout_s / 4)
+    deadline = loop_time() + timeout_s
+    healthy_since = math.inf
+    failing_since = math.inf
+    while loop_time() < healthy_since + stable_s:
+        await anyio.sleep(CHECK_S)
+        now = loop_time()
+        if workers.last_exit is not None:
+            raise UnhealthyRelease(workers.last_exit)
+        failures = {name: error for name, error in workers.failures().items() if name not in known_failures}
+        if workers.is_responsive and not failures:
+            healthy_since = min(healthy_since, now)
+            failing_since = math.inf
+        else:
+            healthy_since = math.inf
+        # Other resources may be failing only because they depend on one that is still opening.
+        if failures and not any(error.code == SLOW for error in failures.values()):
+            failing_since = min(failing_since, now)
+
+        is_overdue = now > deadline and healthy_since == math.inf
+        if failures and (is_overdue or now > failing_since + stable_s):
+            name, error = next(iter(failures.items()))
+            raise UnhealthyRelease(error, name)
+        if is_overdue:
+            text = f"the workers did not become healthy within {timeout_s:g} s"
+            raise UnhealthyRelease(ErrorInfo(type="TimeoutError", message=text, traceback=await workers.stacks()))

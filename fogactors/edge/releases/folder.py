@@ -1,0 +1,144 @@
+"""The directory in which a site keeps its releases.
+
+| Name | Content |
+|---|---|
+| `state.json` | The `FolderState`. Replacing this file is the only step that changes the current release. |
+| `<order>/files` | The verified wheels and data files of the release that an order has installed |
+| `<order>/env` | A virtual environment with its packages, which can also import the site's own packages |
+
+Any other installation is incomplete or obsolete, and is removed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import site
+import sys
+import sysconfig
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec import DecodeError, Struct, json
+
+from fogactors.errors import ConfigError
+from fogactors.runtime.boot import print_stderr
+from fogactors.tasks.release_files import FILES_DIR
+from fogactors.util.files import remove_tree, replace_durably, sync_file
+from fogactors.wire.messages import ErrorInfo
+from fogactors.wire.releases import ReleaseManifest
+
+STATE_FILE: Final = "state.json"
+_ORDER_ID: Final = re.compile(r"[0-9a-f]{16}")
+
+
+class Installation(Struct, frozen=True):
+    """An installed release. `directory` is the ID of the order that has installed it."""
+
+    release: ReleaseManifest
+    directory: str
+
+
+class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of a site's releases.
+
+    Attributes:
+        current, previous: The running release and the one before it, or `None` for the site's own code.
+        order: The ID of the last order that has finished.
+        failed_release, error: The release of that order and the reason, if it has failed.
+        trying, tries: The ID of the order that was started last, and the number of times it was started.
+    """
+
+    current: Installation | None = None
+    previous: Installation | None = None
+    order: str = ""
+    failed_release: str = ""
+    error: ErrorInfo | None = None
+    trying: str = ""
+    tries: int = 0
+
+    @property
+    def installations(self) -> list[Installation]:
+        return [installation for installation in (self.current, self.previous) if installation]
+
+
+class ReleaseFolder:
+    """The releases of a site. Raises `ConfigError` if the directory cannot be created or read."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root.expanduser().absolute()
+        self.state = FolderState()
+        try:
+            self.root.mkdir(0o700, parents=True, exist_ok=True)
+            with suppress(FileNotFoundError):
+                self.state = json.decode((self.root / STATE_FILE).read_bytes(), type=FolderState)
+        except OSError as error:
+            raise ConfigError(f"cannot use --releases {root}: {error.strerror}") from error
+        except DecodeError as error:  # The site has then received no order, so the center sends the last one again.
+            print_stderr(f"{self.root / STATE_FILE} is damaged, so the site's release will be installed again: {error}")
+
+    @property
+    def current_directory(self) -> str:
+        return self.directory_of(self.state.current)
+
+    def directory_of(self, installation: Installation | None) -> str:
+        """Return the path of an installation, or an empty string for the site's own code."""
+        return str(self.root / installation.directory) if installation else ""
+
+    def save(self, state: FolderState) -> None:
+        """Replace the state atomically, so that the change survives a power failure. Raises `OSError`."""
+        draft = self.root / f"{STATE_FILE}.new"
+        with draft.open("wb") as file:
+            file.write(json.encode(state))
+            file.flush()
+            sync_file(file.fileno())
+        replace_durably(draft, self.root / STATE_FILE)
+        self.state = state
+
+    def copies_of(self, sha256: str) -> Iterator[Path]:
+        """Yield the files of the kept releases that had a given hash when they were installed."""
+        for installation in self.state.installations:
+            for file in installation.release.files:
+                if file.sha256 == sha256:
+                    yield files_in(self.root / installation.directory) / file.name
+
+    def remove_unused(self) -> None:
+        """Remove all installations except the current and the previous one. Errors are ignored."""
+        kept = {installation.directory for installation in self.state.installations}
+        with suppress(OSError):
+            for path in self.root.iterdir():
+                if _ORDER_ID.fullmatch(path.name) and path.name not in kept:
+                    remove_tree(path)
+
+
+def files_in(directory: Path) -> Path:
+    """Return the directory of an installation's wheels and data files."""
+    return directory / "files"
+
+
+def environment_in(directory: Path) -> Path:
+    """Return the directory of an installation's virtual environment."""
+    return directory / "env"
+
+
+def packages_in(directory: Path) -> Path:
+    """Return the `site-packages` directory of an installation."""
+    return Path(sysconfig.get_path("purelib", "venv", {"base": str(environment_in(directory))}))
+
+
+def activate(directory: Path) -> None:
+    """Make this process import a release's packages in preference to any others, and find its files.
+
+    Raises:
+        ConfigError: The release is missing. The site must not run older code instead.
+    """
+    packages = packages_in(directory)
+    if not packages.is_dir():
+        raise ConfigError(
+            f"{packages} is missing, or was installed for another Python version; deploy the release again"
+        )
+    sys.path.insert(0, str(packages))
+    site.addsitedir(str(packages))  # This processes the packages' `.pth` files.
+    os.environ[FILES_DIR] = str(files_in(directory))
