@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
@@ -307,13 +307,15 @@ async def _uplink(
     program: Program, journal: Journal, services: tuple[str, ...], application: SiteApplication | None
 ) -> AsyncGenerator[Site]:
     # Only an edge site needs these modules.
+    from fogactors.edge.releases.folder import locked
     from fogactors.edge.site import Site
     from fogactors.service.client.offload import open_delivery
 
-    async with (
-        open_delivery(program.settings) as deliver,
-        Site.start(program, journal, services, deliver, application) as site,
-    ):
+    async with AsyncExitStack() as stack:
+        if releases := program.settings.uplink.releases:
+            stack.enter_context(locked(Path(releases)))
+        deliver = await stack.enter_async_context(open_delivery(program.settings))
+        site = await stack.enter_async_context(Site.start(program, journal, services, deliver, application))
         center = parse_hosts(site.uplink.settings.bus.url)
         local = ", ".join(sorted(site.services)) or "none"
         address = ", ".join(join_address(*host) for host in center.hosts)

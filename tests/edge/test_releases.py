@@ -145,6 +145,13 @@ async def test_site_accepts_releases_only_with_the_option_and_tls(tmp_path):
         assert (plain.code, plain.err) == (2, Mentions("--releases requires TLS"))
 
 
+async def test_two_sites_cannot_share_a_directory_for_releases(tmp_path):
+    async with one_site(tmp_path) as (fleet, north, _):
+        south = await fleet.add_site("south")
+        refused = await south.start("--releases", str(north.releases)).wait(WAIT_S)
+        assert (refused.code, refused.err) == (2, Mentions("another site is using --releases"))
+
+
 async def test_file_that_does_not_match_the_manifest_is_not_installed(tmp_path):
     async with one_site(tmp_path, start=False) as (fleet, site, _), open_store(fleet.center) as store:
         await deploy(fleet, *fleet.release("2.0"))

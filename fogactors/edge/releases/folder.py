@@ -3,6 +3,7 @@
 | Name | Content |
 |---|---|
 | `state.json` | The `FolderState`. Replacing this file is the only step that changes the current release. |
+| `lock` | An empty file that the running site has locked |
 | `<order>/files` | The verified wheels and data files of the release that an order has installed |
 | `<order>/env` | A virtual environment with its packages, which can also import the site's own packages |
 
@@ -16,8 +17,8 @@ import re
 import site
 import sys
 import sysconfig
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,7 +27,7 @@ from msgspec import DecodeError, Struct, json
 from fogactors.errors import ConfigError
 from fogactors.runtime.boot import print_stderr
 from fogactors.tasks.release_files import FILES_DIR
-from fogactors.util.files import remove_tree, replace_durably, sync_file
+from fogactors.util.files import lock, remove_tree, replace_durably, sync_file
 from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.releases import ReleaseManifest
 
@@ -111,6 +112,25 @@ class ReleaseFolder:
             for path in self.root.iterdir():
                 if _ORDER_ID.fullmatch(path.name) and path.name not in kept:
                     remove_tree(path)
+
+
+@contextmanager
+def locked(root: Path) -> Generator[None]:
+    """Prevent other sites from using a directory, because each would remove the other's releases.
+
+    Raises:
+        ConfigError: Another site is using the directory, or it is not writable.
+    """
+    path = root.expanduser() / "lock"
+    try:
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        file = path.open("ab")
+    except OSError as error:
+        raise ConfigError(f"cannot use --releases {root}: {error.strerror}") from error
+    with file:
+        if not lock(file):
+            raise ConfigError(f"another site is using --releases {root}; give each site a separate directory")
+        yield
 
 
 def files_in(directory: Path) -> Path:
