@@ -150,7 +150,7 @@ class Management:
         await call("DELETE", f"/api/connections/username/{user}")
 
     async def upgrade_site_users(self) -> None:
-        """Update the permissions and the limits of the sites that version 0.3 has enrolled, unless they were edited."""
+        """Update the permissions and limits of sites that were enrolled with version 0.3, unless they were edited."""
         for row in await self.permissions():
             site = row["user"].removeprefix(SITE_LOGIN_PREFIX)
             found = row["user"], row["configure"], row["write"], row["read"]

@@ -87,6 +87,6 @@ class Proxy:
         except python_socks.ProxyError as error:
             if error.error_code in _AUTHENTICATION_FAILED or "authentication" in str(error).lower():
                 raise AccessRefused(f"the proxy {self} requires a valid login in HTTPS_PROXY ({error})") from None
-            raise BusUnavailable(f"the proxy {self} did not connect to {host}:{port}: {error}") from None
+            raise BusUnavailable(f"the proxy {self} could not connect to {host}:{port}: {error}") from None
         except (OSError, EOFError) as error:
             raise BusUnavailable(f"cannot connect to the proxy {self}: {error}") from None

@@ -1,4 +1,4 @@
-"""The option `--site`, which runs a command at an edge site."""
+"""The `--site` option, which runs a command at an edge site."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def run_at_site(context: typer.Context, site: str) -> int:
 
 
 def _command_line(context: typer.Context) -> list[str]:
-    """Return the words that repeat a parsed command, starting with its name."""
+    """Rebuild the command line of a parsed command, starting with its name."""
     names: list[str] = []
     parent: Any = context
     while parent.parent is not None:

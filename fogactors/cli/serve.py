@@ -152,7 +152,7 @@ def up(
     ] = None,
     releases: Annotated[
         str | None,
-        typer.Option("--releases", metavar="DIR", help="Let the center deploy code to this site, and keep it in DIR."),
+        typer.Option("--releases", metavar="DIR", help="Accept releases from the center, and store them in DIR."),
     ] = None,
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="The node name. Defaults to the host name.")

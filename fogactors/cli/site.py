@@ -37,7 +37,7 @@ Name = Annotated[str, typer.Argument(help="The name of the site.")]
 
 
 class _SiteView(NamedTuple):
-    """Everything that the center knows about a site."""
+    """A site's enrollment, release and latest report."""
 
     enrollment: Enrollment
     release: SiteRelease
@@ -54,12 +54,12 @@ Publishes = Annotated[list[str] | None, _repeated("--publishes", "PATTERN", "Let
 Labels = Annotated[list[str] | None, _repeated("--label", "LABEL", "Let `submit_each` select the site by this label.")]
 MaxRate = Annotated[
     int | None,
-    typer.Option("--max-rate", min=1, metavar="N", help=f"Accept N messages per second; by default {MAX_RATE}."),
+    typer.Option("--max-rate", min=1, metavar="N", help=f"Maximum messages per second. Defaults to {MAX_RATE}."),
 ]
 MaxUpload = Annotated[
     float | None,
     typer.Option(
-        "--max-upload-mb", min=0.01, metavar="MIB", help=f"Accept MIB per second; by default {MAX_UPLOAD_MB:g}."
+        "--max-upload-mb", min=0.01, metavar="MIB", help=f"Maximum MiB per second. Defaults to {MAX_UPLOAD_MB:g}."
     ),
 ]
 Addresses = Annotated[

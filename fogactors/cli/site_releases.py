@@ -29,7 +29,7 @@ from fogactors.wire.releases import release_name
 EXIT_FAILED: Final = 1
 TIMEOUT_S: Final = 120.0
 REPEAT_S: Final = 10.0
-"""The minimum interval between two lines about the same stage of a site, in seconds."""
+"""The minimum interval between progress lines for the same stage of a site, in seconds."""
 
 Sites = Annotated[list[str] | None, typer.Option("--site", metavar="NAME", help="Select a site. Can be repeated.")]
 Labeled = Annotated[
@@ -38,7 +38,7 @@ Labeled = Annotated[
 AllSites = Annotated[bool, typer.Option("--all", help="Select all sites.")]
 Timeout = Annotated[
     float,
-    typer.Option("--timeout", metavar="SECONDS", min=1, max=86_400, help="The time for the import, and for startup."),
+    typer.Option("--timeout", metavar="SECONDS", min=1, max=86_400, help="The import timeout and startup timeout."),
 ]
 
 
@@ -62,7 +62,7 @@ async def deploy(
 ) -> int:
     """Install a release at edge sites, and stop at the first site where it fails.
 
-    That site keeps its current release, and the command exits 1. Offline sites get the release when they reconnect."""
+    That site keeps its current release, and the command exits 1. Offline sites update when they reconnect."""
     settings = remote_settings()
     bundle = await anyio.to_thread.run_sync(build_release, wheels, files or ())
     release = bundle.manifest
@@ -94,7 +94,7 @@ async def rollback(
 ) -> int:
     """Undo the latest deployment to the selected sites.
 
-    Each site that it has reached returns to its previous release. Exits 1 if a site fails."""
+    Each site that received the deployment returns to its previous release. Exits 1 if a site fails."""
     async with connect(remote_settings(), "site") as clients:
         with _requiring_operator():
             selected = await select_sites(clients, names or (), labels or (), everything)
@@ -138,7 +138,7 @@ def _showing_progress(total: int) -> Generator[Callable[[SiteRelease], None]]:
         try:
             yield show
         except anyio.get_cancelled_exc_class():
-            print_stderr("interrupted; sites that have received the release continue; repeat the command to resume")
+            print_stderr("interrupted; updates that are in progress will continue; repeat the command to resume")
             raise
 
 
@@ -161,7 +161,7 @@ def _describe(outcome: SiteOutcome) -> list[str]:
         case "done":
             return [f"{outcome.site} runs {release}"]
         case "pending":
-            return [f"{outcome.site} is offline, and switches to {release} when it reconnects"]
+            return [f"{outcome.site} is offline, and will switch to {release} when it reconnects"]
         case "failed":
             traceback = [f"  {line}" for line in outcome.traceback.splitlines()]
             return [f"{outcome.site} has not switched to {release}: {outcome.error}", *traceback]

@@ -254,7 +254,7 @@ def _check_server_options(settings: Settings, options: ServerOptions) -> None:
 
 
 def _check_releases(settings: Settings, command: WorkerCommand) -> None:
-    """Raise `ConfigError` if a command that has `--releases` cannot accept any."""
+    """Raise `ConfigError` if the requirements of `--releases` are not met."""
     if not settings.uplink.token:
         raise ConfigError("--releases applies only to an edge site; add --join TOKEN")
     if command.reloads or not (command.services or settings.tasks.modules):
@@ -262,7 +262,7 @@ def _check_releases(settings: Settings, command: WorkerCommand) -> None:
     center = parse_hosts(center_settings(settings).bus.url)
     if center.scheme != "amqps" or dict(center.options).get("no_verify_ssl", "0") != "0":
         raise ConfigError(
-            "--releases requires TLS, but the token connects without it; enable TLS at the center, and get a new token "
+            "--releases requires TLS, but the token does not use it; enable TLS at the center, and create a new token "
             "with `fogactors site rotate`"
         )
     if find_spec("pip") is None:

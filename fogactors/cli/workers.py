@@ -65,7 +65,7 @@ Options = Mapping[str, str | None]
 """Settings from the command line or from a service, by dotted key."""
 
 SITE_IMPORT_S: Final = 30.0
-"""The time in seconds for which an edge site waits for the import before it starts without its application."""
+"""The import timeout in seconds, after which an edge site starts without its application."""
 
 _SHARED_MODULES: Final = ("uvloop", "fogactors.bus.amqp.bus", "fogactors.service.link")
 """The modules that every worker process imports late. The parent imports them first, so that their memory is shared."""
@@ -124,7 +124,7 @@ class Application:
 
     Attributes:
         first: The process that has imported the application, or `None` if there is none or it cannot be imported.
-        error: The reason why it cannot be imported. This stops the command, except at an edge site or with `--reload`.
+        error: The import error, if any. An error stops the command, except at an edge site or with `--reload`.
     """
 
     _command: WorkerCommand

@@ -44,7 +44,7 @@ RETRY: Final = Backoff(first_s=1.0, max_s=300.0)
 IMPORT_S: Final = 600.0
 """The timeout for each retry of the import, in seconds."""
 STABLE_S: Final = 10.0
-"""The time in seconds for which a release must be healthy to be accepted, or keep failing to be rejected early."""
+"""The time in seconds after which a healthy release is accepted, and a failing release is rejected early."""
 CHECK_S: Final = 0.1
 
 
@@ -65,8 +65,8 @@ class SiteApplication:
         journal: The site's journal, which records the names of the services.
         settings: The site's settings.
         request: The request that imports the current release.
-        first: The process that has imported it at startup, if that has succeeded.
-        error: The reason why it has not.
+        first: The process that imported the application at startup, or `None` if the import failed.
+        error: The error of that import, if it failed.
 
     Attributes:
         services: The services that run at the site. If the import has failed, these are the last known ones.
@@ -132,7 +132,7 @@ class SiteApplication:
             raise WorkerExited("a release is being started")
         if self._workers is None:
             self._retry.cancel()
-            raise WorkerExited("none are running; importing the application again")
+            raise WorkerExited("none are running; retrying the import")
         await self._workers.replace()
 
     def checks(self) -> dict[str, str]:
@@ -237,18 +237,18 @@ class SiteApplication:
     # -- releases
 
     async def switch(self, directory: str, timeout_s: float, commit: Callable[[], None]) -> None:
-        """Replace the processes with those of another release, and go back if they do not become healthy.
+        """Replace the processes with those of another release, and roll back if they do not become healthy.
 
         Args:
             directory: The directory of the release, or an empty string for the code in the site's environment.
             timeout_s: The timeout in seconds for the import, and then for becoming healthy.
-            commit: A function that makes the release the current one. If it fails, the processes go back too.
+            commit: A function that makes the release the current one. If it fails, the processes are rolled back.
 
         Raises:
-            UnhealthyRelease: The release has failed, and the previous one has been started again.
+            UnhealthyRelease: The release has failed, and the previous one has been restarted.
         """
         request = ImportRequest(directory)
-        self._retry.cancel()  # A hanging import must not delay its fix.
+        self._retry.cancel()  # A hanging import must not delay the release that fixes it.
         async with self._lock:
             # The old processes keep working during the import. They must stop before the new ones open their
             # resources, which may need the same device or port.
@@ -262,7 +262,7 @@ class SiteApplication:
                     await checked.process.kill()
                 workers = await self._start(imported)
                 await _wait_until_healthy(workers, known_failures, timeout_s)
-                if self._stopping.event.is_set():  # The site tries again after its restart.
+                if self._stopping.event.is_set():  # The site retries the release after it restarts.
                     await anyio.sleep_forever()
                 commit()
             except Exception:
@@ -278,7 +278,7 @@ class SiteApplication:
 
 
 async def _wait_until_healthy(workers: Workers, known_failures: Collection[str], timeout_s: float) -> None:
-    """Wait until the workers have been healthy for a while. Raises `UnhealthyRelease`.
+    """Wait until the workers have been continuously healthy for long enough. Raises `UnhealthyRelease`.
 
     A resource or a job that was already failing is ignored, because an unplugged sensor must not prevent updates.
     """

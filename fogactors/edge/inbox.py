@@ -118,7 +118,7 @@ class _Incoming:
 
 
 class _Line(NamedTuple):
-    """A sequence of commands that are saved in order. Large downloads have a separate one, and delay no others."""
+    """A sequence of commands that are saved in order. Large downloads use a separate one to avoid blocking others."""
 
     queue: str
     is_large: bool
@@ -220,7 +220,7 @@ class SiteInbox:
             self._awaited[task_id] = loop_time()
 
     async def statuses(self) -> list[tuple[Ticket, bytes]]:
-        """Return the statuses of the commands that are being downloaded, and of the oldest that a worker holds."""
+        """Return the statuses of the commands that are being downloaded, and of the oldest ones that workers hold."""
         oldest = list(islice(self._commands.values(), MAX_STATUSES))
         statuses = list(islice(self._download_statuses(), MAX_STATUSES))
         for saved in oldest:

@@ -34,11 +34,11 @@ COMMANDS: Final = (
     ("dlq", "show"),
     ("dlq", "replay"),
 )
-"""The commands that a site runs. None of them has an option that imports code or writes a file."""
+"""The commands that operators may run at a site. None of them has an option that imports code or writes a file."""
 MAX_RUNNING: Final = 4
 PART_BYTES: Final = 16_384
 KEEPALIVE_S: Final = 5.0
-"""The interval at which a running command is confirmed, in seconds. It stops if the operator is no longer waiting."""
+"""The keepalive interval of a running command, in seconds. The command stops if the operator is no longer waiting."""
 EXIT_REJECTED: Final = 2
 EXIT_KILLED: Final = 137
 
@@ -75,7 +75,7 @@ class InquiryRunner:
                 last = _rejection(f"the site is already running {MAX_RUNNING} commands")
             else:
                 last = await self._run_process(inquiry, program, environment)
-        except* FogError:  # The operator has left, or the uplink is down.
+        except* FogError:  # The operator has disconnected, or the uplink is down.
             last = None
         except* (OSError, ValueError) as errors:
             last = _rejection(f"the site cannot start the command: {errors.exceptions[0]}")

@@ -240,13 +240,13 @@ class Inquiry(Struct, frozen=True, array_like=True):
 
 
 OUTPUT_ROLE: Final = "site"
-"""The `role` of each `ControlReply` that carries a site's output. A gateway's own reply has another one."""
+"""The `role` of each `ControlReply` that carries a site's output. A gateway's own reply has a different role."""
 InquiryOutcome = Literal["sent", "offline", "unsupported"]
 """A gateway's reply to the command `inquire`. A gateway that is not serving the site replies `offline`."""
 
 
 class Update(Struct, frozen=True, array_like=True):
-    """The release that the site must run. `release` is `None` if the order has none, or if the center has lost it."""
+    """The site's desired release. `release` is `None` if the order has none, or if the center has lost it."""
 
     order: ReleaseOrder
     release: ReleaseManifest | None
@@ -276,7 +276,7 @@ class Download(SiteRequest, frozen=True):
 
 
 class ReleaseFileRequest(SiteRequest, frozen=True, tag="ReleaseFile"):
-    """A request to allow the download of a file, which must belong to the release that the site must run."""
+    """A request to allow the download of a file, which must belong to the site's desired release."""
 
     blob: Blob
 

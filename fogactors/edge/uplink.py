@@ -64,7 +64,7 @@ TRANSIT_S: Final = 15.0
 """The maximum transit time of a request and its reply, in seconds."""
 PREFETCH: Final = 1000
 LARGE_TRANSFER_BYTES: Final = MAX_PART_BYTES
-"""The size above which a transfer's progress is reported, and other commands may overtake the one that needs it."""
+"""The size above which a transfer's progress is reported, and other commands may overtake the transfer's command."""
 NO_GATEWAY: Final = "no gateway replied; the center must run `fogactors up` or `fogactors run dlq-reaper`"
 _CENTER: Final = "the.center"
 """The center's name as a peer in `blobs`. No site can have this name."""
@@ -443,7 +443,7 @@ async def _transfer(
     async with anyio.create_task_group() as parts, turn:
         while offset < end and not errors:
             await window.wait_for_room(rank)
-            # Cancelled parts free the window. That can end the wait before anyio has cancelled it.
+            # Cancelled parts free the window. The wait can therefore return before anyio has cancelled it.
             await anyio.lowlevel.checkpoint_if_cancelled()
             size = min(window.part_bytes, end - offset)
             window.use(size, rank)

@@ -25,7 +25,7 @@ from fogactors.wire.topology import command_exchange
 GATEWAY_S: Final = 3.0
 """The time in seconds to wait for the gateway that serves the site."""
 SILENCE_S: Final = 30.0
-"""The timeout in seconds between two replies. The site confirms a running command every few seconds."""
+"""The timeout in seconds between two replies. The site sends a keepalive every few seconds while a command runs."""
 
 
 class _Replies:
@@ -77,7 +77,7 @@ async def _read_output(site: str, replies: _Replies, write: Callable[[CommandOut
         with anyio.CancelScope(deadline=deadline):
             reply = await replies.queue.get()
         if reply is None and is_sent:
-            raise BusUnavailable(f"site {site} is not responding; the command may have run in part")
+            raise BusUnavailable(f"site {site} is not responding; the command may have partially completed")
         if reply is None:
             raise BusUnavailable(f"site {site} is not connected; `fogactors site show {site}` shows its last report")
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Starter:
-    """A starter of handlers and jobs, which defers those whose resources are not open yet.
+    """A helper that starts handlers and jobs, and defers those whose resources are not open yet.
 
     Meanwhile, their events and calls wait in the broker, where other workers can take them.
     """
@@ -49,7 +49,7 @@ class Starter:
             await start()
 
     def starting_deferred(self) -> AbstractAsyncContextManager[None]:
-        """Return a context manager within which the deferred parts start as their resources open."""
+        """Return a context manager within which the deferred handlers and jobs start as their resources open."""
         return scopes.background(*self._deferred) if self._deferred else nullcontext()
 
 
@@ -58,7 +58,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     """Run a service's tasks, schedules, handlers, actors and background jobs, and drain them on exit.
 
     Args:
-        service: The service. It must be inside `opened`. Code whose resources are not open yet starts once they are.
+        service: The service. Call this inside `opened`. Handlers and jobs start once their resources are open.
         program: The program that supervises the service's executors.
         store: See `serve_messages`.
     """

@@ -373,7 +373,7 @@ class ReleaseStatus(Struct, kw_only=True, omit_defaults=True, frozen=True):
     Attributes:
         fogactors: The version of fogactors that the site runs.
         current, previous: The IDs of the running release and of the one before it. An empty string stands for the
-            code that is installed in the site's own environment.
+            original code, which is installed in the site's own environment.
         order: The ID of the latest `ReleaseOrder` that the site has received.
         stage: The state of that order: `downloading`, `installing`, `starting`, `done` or `failed`.
         error: The reason why the order has failed, or why its download is delayed.

@@ -16,7 +16,7 @@ class ReleaseFile(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         sha256: The SHA-256 hash of the content in hexadecimal, which the site verifies.
-        payload: The ID of the payload that has the content. Other roles can write payloads, so it proves nothing.
+        payload: The ID of the payload with the content. Other roles can write payloads, so the content is untrusted.
         installed_size: The size of a wheel's files in bytes, or `None` for a data file.
     """
 

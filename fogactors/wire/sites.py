@@ -22,7 +22,7 @@ SITE_LOGIN_PREFIX: Final = "site."
 SITE_TAG: Final = "fogactors-site"
 """The RabbitMQ user tag of a site. It differs from `access.TAG`, so that the sentinel does not remove these users."""
 MAX_REQUEST_BYTES: Final = 4 << 20
-"""The size of the largest request that a site sends. Larger messages are sent in parts."""
+"""The maximum size of a site's request, in bytes. Larger messages are sent in parts."""
 
 
 def site_login(site: str) -> str:

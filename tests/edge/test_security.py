@@ -382,7 +382,7 @@ async def test_site_cannot_download_the_release_of_another_site(tmp_path):
         await upload_release(net.admin, bundle)
         await SiteRollout(net.admin.store, 10, lambda _: None).deploy(bundle.manifest, ["south"], 1)
         [file] = bundle.manifest.files
-        with raises(PayloadLost, "not part of the release"):
+        with raises(PayloadLost, "not part of the desired release"):
             await send(protocol.ReleaseFileRequest(Blob(file.payload, file.size)))
 
 

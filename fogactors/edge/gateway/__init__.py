@@ -6,8 +6,8 @@
 | `watch` | Changes to the enrollments |
 | `session` | One site's requests and heartbeats |
 | `peer` | One site's grants and transfers |
-| `quota` | The rate at which its requests are handled |
-| `allowlist` | The message fields that it may choose |
+| `quota` | The rate limits on its requests |
+| `allowlist` | The message fields that it may set |
 | `submissions` | The messages from its backlog |
 | `deliveries` | The tasks and results for the site |
 | `operators` | The releases and inquiries for the site |

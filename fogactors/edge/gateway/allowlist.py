@@ -1,4 +1,4 @@
-"""The message fields that a site may choose.
+"""The message fields that a site may set.
 
 The gateway copies only these fields, so a field that is added to a message is untrusted until it is listed here. It
 then scopes the IDs and keys among them, and converts the times.
@@ -45,7 +45,7 @@ ALLOWED: Final[Mapping[type[Struct], frozenset[str]]] = {
 
 
 def copy_allowed(message: M, **trusted: object) -> M:
-    """Return a message with the fields that a site may choose, and with the gateway's `trusted` values."""
+    """Return a message with the fields that a site may set, and with the gateway's `trusted` values."""
     kind = type(message)
     allowed = ALLOWED[kind]
     chosen = {name: value for name, value in asdict(message).items() if name in allowed}

@@ -185,7 +185,7 @@ class Deliveries:
 
     async def _collect(self, request: Poll) -> Mail:
         """Return everything that is ready for delivery to the site."""
-        # These come first, so that an error in the delivery of tasks cannot prevent an operator from repairing it.
+        # Releases and inquiries come first, so that a task delivery error cannot prevent an operator from fixing it.
         update = await self.operators.update_for(request)
         inquiries = self.operators.take_inquiries()
         if update or inquiries:

@@ -1,4 +1,4 @@
-"""Pass the operators' releases and inquiries to a site, and its replies back to them."""
+"""Relay releases and inquiries from operators to a site, and relay the site's replies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fogactors.wire.releases import ReleaseOrder
 from fogactors.wire.topology import REPLIES
 
 UNSENT_S: Final = 20.0
-"""The time in seconds after which an inquiry is no longer sent, because its operator is about to time out."""
+"""The time in seconds after which an unsent inquiry expires, because the operator's command is about to time out."""
 MAX_INQUIRIES: Final = 32
 
 
@@ -56,7 +56,7 @@ class OperatorRelay:
             return None
         if not order.release:
             return Update(order, None)
-        with suppress(StoreError):  # The poll checks again.
+        with suppress(StoreError):  # The poll retries the read.
             return Update(order, await self._store.sites.release(order.release))
         return None
 
@@ -68,7 +68,7 @@ class OperatorRelay:
         files = manifest.files if manifest else ()
         file = next((file for file in files if Blob(file.payload, file.size) == request.blob), None)
         if file is None:
-            raise PayloadLost(f"the file is not part of the release that site {self._peer.name} must run")
+            raise PayloadLost(f"the file is not part of the desired release of site {self._peer.name}")
         await self._peer.pack(Reference("file", file.payload, file.size, file.name).encode())
 
     # -- inquiries

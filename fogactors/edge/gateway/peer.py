@@ -176,7 +176,7 @@ class SitePeer:
         return f"site {self.name} may not {action}; at the center, run `fogactors site update {self.name} {fix}`"
 
     def cost_s(self, messages: int, size: int = 0) -> float:
-        """Return how many seconds' worth of the site's quota a number of messages and `size` bytes use."""
+        """Return the cost of `messages` messages and `size` bytes, in seconds of the site's quota."""
         return max(messages / self.enrollment.max_rate, size / (self.enrollment.max_upload_mb * 2**20))
 
     @property

@@ -1,4 +1,4 @@
-"""The rate at which a gateway handles one site's requests."""
+"""Rate limiting for one site's requests."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from fogactors.errors import FogError
 from fogactors.util.clock import loop_time
 
 BURST_S: Final = 10.0
-"""The number of seconds' worth of unused quota that a site can accumulate."""
+"""The maximum unused quota that a site can accumulate, in seconds."""
 MAX_DELAY_S: Final = 10.0
-"""The longest delay of a request, in seconds. It is well below the timeout after which a site reconnects."""
+"""The maximum delay of a request, in seconds. It is well below the timeout after which a site reconnects."""
 MAX_DELAYED_BYTES: Final = 8 << 20
 """The maximum total size of the delayed requests, which stay in the gateway's memory."""
 
@@ -39,18 +39,18 @@ class Throttle:
         """Wait until the quota allows a request. Requests are admitted in order.
 
         Args:
-            cost_s: The number of seconds' worth of quota that the request uses.
+            cost_s: The cost of the request, in seconds of quota.
             size: The size of the request in bytes.
 
         Raises:
-            FogError: The delay would be too long. The site repeats the request later.
+            FogError: The delay would be too long. The site retries the request later.
         """
         now = loop_time()
         start_at = self._paid_until - BURST_S
         if start_at > now:
             self.throttled_at = now
             if start_at > now + MAX_DELAY_S or self._delayed_bytes + size > MAX_DELAYED_BYTES:
-                raise FogError("the site has exceeded its quota at the center, so the request will be repeated later")
+                raise FogError("the site has exceeded its quota at the center, so the request will be retried later")
         self.charge(cost_s)
 
         self._delayed_bytes += size

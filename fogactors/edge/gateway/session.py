@@ -58,7 +58,7 @@ HOLD_S: Final = 7 * 86_400
 CONFLICT_TTL_S: Final = 150.0
 """The TTL of a rejected machine's heartbeat, in seconds. It exceeds the interval at which that machine retries."""
 THROTTLED_S: Final = 60.0
-"""The minimum time in seconds for which a site is reported after it has exceeded its quota."""
+"""The minimum time in seconds for which a site is reported as throttled after it has exceeded its quota."""
 LOG_QUOTA_S: Final = 3600.0
 CONTROL_RATE: Final = 2000
 CONTROL_BYTES_PER_S: Final = 2 << 20
@@ -254,7 +254,7 @@ class SiteSession:
             self.peer.ttl_s = request.ttl_s or self.peer.ttl_s
 
     def _restrict_heartbeat(self, beat: Heartbeat, instance: str, uptime_s: float, now: datetime) -> Heartbeat:
-        """Return a copy of a heartbeat with the center's times, and without the fields that a site may not choose."""
+        """Return a copy of a heartbeat with the center's times, and without the fields that a site may not set."""
 
         def to_center_time(site_time: datetime | None) -> datetime | None:
             if site_time is None:
@@ -322,7 +322,7 @@ class SiteSession:
                 self._is_holding = is_offline
 
     async def _watch_quota(self) -> None:
-        """Log that the site exceeds its quota, and report it even if the holder of its token sends no heartbeats."""
+        """Log and report that the site exceeds its quota, even if the holder of its token sends no heartbeats."""
         peer = self.peer
         logged_at = -math.inf
         while True:

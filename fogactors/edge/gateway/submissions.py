@@ -373,7 +373,7 @@ class SiteSubmissions:
         batch = decode(body, ActorBatch)
         settings = self._center.settings
         messages = json.decode(batch.messages, type=list[ActorMessage])
-        self._peer.bulk.charge(self._peer.cost_s(len(messages[1:])))  # The batch has counted as one message.
+        self._peer.bulk.charge(self._peer.cost_s(len(messages[1:])))  # The first message has already been charged.
         messages = [self.restrict_message(service, message, item.age_s) for message in messages]
         for message in messages:
             await self.store_files(message)

@@ -46,9 +46,9 @@ class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of a site's releases.
 
     Attributes:
-        current, previous: The running release and the one before it, or `None` for the site's own code.
+        current, previous: The running release and the one before it, or `None` for the original code.
         order: The ID of the last order that has finished.
-        failed_release, error: The release of that order and the reason, if it has failed.
+        failed_release, error: The release and the error of that order, if it has failed.
         trying, tries: The ID of the order that was started last, and the number of times it was started.
     """
 
@@ -77,15 +77,15 @@ class ReleaseFolder:
                 self.state = json.decode((self.root / STATE_FILE).read_bytes(), type=FolderState)
         except OSError as error:
             raise ConfigError(f"cannot use --releases {root}: {error.strerror}") from error
-        except DecodeError as error:  # The site has then received no order, so the center sends the last one again.
-            print_stderr(f"{self.root / STATE_FILE} is damaged, so the site's release will be installed again: {error}")
+        except DecodeError as error:  # The site then reports no order, so the center resends the latest one.
+            print_stderr(f"{self.root / STATE_FILE} is damaged, so the site's release will be reinstalled: {error}")
 
     @property
     def current_directory(self) -> str:
         return self.directory_of(self.state.current)
 
     def directory_of(self, installation: Installation | None) -> str:
-        """Return the path of an installation, or an empty string for the site's own code."""
+        """Return the path of an installation, or an empty string for the original code."""
         return str(self.root / installation.directory) if installation else ""
 
     def save(self, state: FolderState) -> None:

@@ -87,7 +87,7 @@ async def install(release: ReleaseManifest, directory: Path) -> None:
 
     files = files_in(directory)
     paths = [str(files / file.name) for file in wheels]
-    # Install the wheels even if the site has packages with the same versions, and then add what they still lack.
+    # Install the wheels even if the site has packages with the same versions, and then install missing dependencies.
     await _pip(directory, ["--no-index", "--no-deps", "--ignore-installed", *paths])
     await _pip(directory, ["--find-links", str(files), "--constraint", str(constraints), *paths])
     await anyio.to_thread.run_sync(_sync_tree, directory)

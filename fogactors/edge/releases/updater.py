@@ -1,8 +1,8 @@
-"""Carry out a site's release orders.
+"""Execute a site's release orders.
 
-An order is `downloading`, `installing` and `starting`, and then `done` or `failed`. Nothing changes the current release
-until its successor has been healthy. If the site is killed before that, it restarts with the current release, and the
-center sends the order again.
+An order passes through the stages `downloading`, `installing` and `starting`, and finishes as `done` or `failed`. The
+current release changes only after the new one has passed its health check. If the site is killed before then, it
+restarts with the current release, and the center resends the order.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from fogactors.wire.operations import Blob
 from fogactors.wire.releases import ReleaseFile, ReleaseManifest, release_name
 
 MAX_TRIES: Final = 3
-"""The number of times that a release may be started. It may be the reason why the machine keeps restarting."""
+"""The maximum number of attempts to start a release, because the release may be causing the machine to restart."""
 RETRY: Final = Backoff(first_s=0.5, max_s=30.0)
 
 Stage = Literal["downloading", "installing", "starting", "done", "failed"]
@@ -92,7 +92,7 @@ class Updater:
             self._received.set()
 
     async def run(self) -> None:
-        """Carry out orders until cancelled."""
+        """Execute orders until cancelled."""
         await anyio.to_thread.run_sync(self._folder.remove_unused)
         while await self._received.wait():
             self._received.clear()
@@ -101,7 +101,7 @@ class Updater:
                 continue
             try:
                 await self._carry_out(update)
-            except Exception as error:  # No release may stop the site.
+            except Exception as error:  # A failed release must not stop the site.
                 await self._fail(update, error)
             await anyio.to_thread.run_sync(self._folder.remove_unused)
             if self._latest is update:
@@ -158,7 +158,7 @@ class Updater:
         return Installation(release, order.id)
 
     async def _collect_files(self, release: ReleaseManifest, directory: Path) -> None:
-        """Put a release's files in a directory, and verify each one. Download only those that the site lacks."""
+        """Collect a release's files in a directory, and verify each one. Download only the missing files."""
         await anyio.Path(directory).mkdir(parents=True, exist_ok=True)
         for file in release.files:
             target = directory / file.name
@@ -214,7 +214,7 @@ class Updater:
         log_event(ReleaseFailed(release_name(order.release), summary(info), info.traceback))
 
         previous = folder.state.previous
-        if _id_of(previous) == order.release:  # It may be damaged, so the next order must install it again.
+        if _id_of(previous) == order.release:  # It may be damaged, so the next order must reinstall it.
             previous = None
         name = release_name(order.release)
         state = FolderState(
@@ -223,7 +223,7 @@ class Updater:
         await anyio.to_thread.run_sync(folder.remove_unused)  # The disk may be full.
         with suppress(OSError):
             folder.save(state)
-        folder.state = state  # If it was not saved, the site tries the order again after its next restart.
+        folder.state = state  # If it was not saved, the site retries the order after its next restart.
 
     def _report(self, update: Update, stage: Stage) -> None:
         log_event(ReleaseProgress(release_name(update.order.release), stage))

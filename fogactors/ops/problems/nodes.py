@@ -65,7 +65,7 @@ def check_site_applications(snapshot: SystemStatus) -> Iterator[Problem]:
                 "release_failed",
                 f"a release has failed at site {node.name}: {uplink.release.error}",
                 f"The site still runs {release_name(uplink.release.current)}. Deploy a fixed release, or "
-                f"withdraw this one with `fogactors site rollback --site {node.name}`.",
+                f"roll back with `fogactors site rollback --site {node.name}`.",
                 show,
             )
 

@@ -1,4 +1,4 @@
-"""The operator's side of the releases of edge sites. `fogactors.edge.releases` defines the terms.
+"""The operator's side of edge site releases. `fogactors.edge.releases` defines the terms.
 
 | Module | Content |
 |---|---|

@@ -77,7 +77,7 @@ def build_release(wheel_paths: Sequence[Path], data_paths: Sequence[Path]) -> Bu
 
 
 async def upload_release(clients: Clients, bundle: Bundle) -> None:
-    """Store the files that the center lacks. They are kept for as long as the manifest is stored."""
+    """Upload the files that are missing at the center. They are kept for as long as the manifest is stored."""
     settings = clients.settings
     release_id = bundle.manifest.id
     holder = Holder(f"release {release_id}", keys=[release_key(release_id)], ttl_s=UPLOAD_TTL_S)

@@ -1,4 +1,4 @@
-"""Select edge sites, and compare the release that each one runs with the one that it must run."""
+"""Select edge sites, and compare each site's current release with its desired release."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OrderState = Literal["offline", "pending", "downloading", "installing", "startin
 
 @dataclass(frozen=True, slots=True)
 class SiteRelease:
-    """The center's knowledge of a site's release.
+    """The state of a site's release, as known to the center.
 
     Attributes:
         node: The site's last heartbeat, or `None` if it has stopped or has never connected.
@@ -79,7 +79,7 @@ class SiteRelease:
         return state
 
     def describe(self) -> str:
-        """Return the running release, followed by the ordered one if it differs."""
+        """Return the running release, followed by the desired one if it differs."""
         if self.status is not None:
             current = release_name(self.status.current)
         elif self.node is not None:

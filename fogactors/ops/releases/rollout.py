@@ -24,7 +24,7 @@ from fogactors.wire.releases import ReleaseManifest, ReleaseOrder, release_name
 
 POLL_S: Final = 0.5
 SILENCE_S: Final = 90.0
-"""The time in seconds for which a site may ignore its order, or be offline while it is starting a release."""
+"""The time in seconds that a site may take to confirm its order, or may be offline while it starts a release."""
 TRACEBACK_S: Final = 10.0
 """The time in seconds to wait for the report that has the traceback of a failure."""
 
@@ -91,7 +91,7 @@ class SiteRollout:
         return [outcomes.get(name) or SiteOutcome(name, release.id, "skipped") for name in names]
 
     async def roll_back(self, names: Sequence[str]) -> list[SiteOutcome]:
-        """Undo the latest deployment to any of these sites, at all of them at once. Repeating this changes nothing.
+        """Undo the latest deployment to any of these sites, concurrently. This method is idempotent.
 
         The sites that the deployment has not reached keep their releases.
         """
@@ -112,7 +112,7 @@ class SiteRollout:
     def _deployment(self, site: SiteRelease, release_id: str) -> ReleaseOrder:
         order = site.order
         if order is not None and order.release == release_id and not order.undoes:
-            if site.state in ("done", "failed"):  # The site tries again, or repairs a damaged installation.
+            if site.state in ("done", "failed"):  # The site retries the release, or repairs a damaged installation.
                 return self._new_order(release_id, order.previous)
             return order  # An interrupted run of the same command has written it.
         if site.last_working == release_id:
@@ -207,6 +207,6 @@ class _Watch:
                 return SiteOutcome(site.name, release, "failed", text)
             case _:
                 self._heard_at = loop_time()
-                # A site that disappears from now on may have been taken down by the release.
+                # If the site goes offline after this point, the release may be the cause.
                 self._has_started |= site.state != "downloading"
                 return None

@@ -63,7 +63,7 @@ def reporting_errors(connection: socket.socket) -> Generator[None]:
     except Exception as error:
         first = leaves(error)[0]
         info = error_info(first)
-        if isinstance(first, ConfigError) and first.__cause__ is not None:  # It names the application's exception.
+        if isinstance(first, ConfigError) and first.__cause__ is not None:  # The cause is the application's exception.
             info = ErrorInfo(type="", message=info.message, traceback=error_info(first.__cause__).traceback)
         with suppress(OSError):
             connection.sendall(encode(FatalError(info)))

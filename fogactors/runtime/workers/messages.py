@@ -47,7 +47,7 @@ class Manifest(Struct, frozen=True, tag=True):
 
 
 class FatalError(Struct, frozen=True, tag=True):
-    """The error because of which the process is exiting. It may be sent instead of a manifest."""
+    """The error that is causing the process to exit. It may be sent instead of a manifest."""
 
     error: ErrorInfo
 

@@ -81,7 +81,7 @@ class WorkerExited(FogError):
 
 
 class ImportFailed(WorkerExited):
-    """A worker process has not imported the application.
+    """A worker process has failed to import the application.
 
     Attributes:
         error: The reason, with the traceback or the stack at which the process was stuck.
@@ -254,7 +254,7 @@ class Workers:
         shares: The capacity of each process.
         local: The largest task that waits only for its own process.
         reloads: If true, a process that fails to start waits for `reload` instead of stopping the command.
-        persists: If true, a process that fails to start is always restarted instead.
+        persists: If true, a process that fails to start is always restarted, and never stops the command.
 
     Attributes:
         instance: The ID that the heartbeats of all the processes share.

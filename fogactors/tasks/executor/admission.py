@@ -171,7 +171,7 @@ class Admission:
         return amount
 
     def _defined_tier(self, definition: TaskDef[..., Any], tier: str) -> str:
-        """Return the tier of a task's queue, or the tier in the task's definition if that one is lighter."""
+        """Return the tier of a task's queue, or the tier in the task's definition if that tier is smaller."""
         options = definition.settings
         defined = place(self._tiers, options.tier, options.cpu, options.memory_mb, is_service=True)
         return next((name for name in self._tiers.names if name in (tier, defined)), tier)

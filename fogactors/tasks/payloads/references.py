@@ -87,7 +87,7 @@ def iter_untrusted(raw: bytes) -> Iterator[Reference]:
         ValueError: `raw` is not JSON, or the other functions in this module would find different references in it.
     """
     json.decode(raw, type=Raw)
-    if b"$" not in raw and b"\\u0024" not in raw:  # JSON has no other spelling of a dollar sign.
+    if b"$" not in raw and b"\\u0024" not in raw:  # JSON has no other encoding of a dollar sign.
         return
     for match in _STRING.finditer(raw):
         string = match[0]

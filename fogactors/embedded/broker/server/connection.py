@@ -208,7 +208,7 @@ class ServerConnection(asyncio.Protocol):
             self._sites.enforce_memory_limit(self.site)
 
     def held_bytes(self) -> int:
-        """Return the size of the messages that are unfinished, unsent or unacknowledged."""
+        """Return the size of the messages that are partially received, unsent or unacknowledged."""
         unsent = self._unwritten_bytes + self._transport.get_write_buffer_size()
         return unsent + sum(channel.held_bytes() for channel in self._channels.values())
 

@@ -1,4 +1,4 @@
-"""The accounts of edge sites, and the limits on what their connections may occupy."""
+"""The accounts of edge sites, and the resource limits of their connections."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from typing import Final, Protocol
 from fogactors.wire.sites import MAX_REQUEST_BYTES, SITE_LOGIN_PREFIX
 
 MAX_CONNECTIONS: Final = 4
-"""The number of connections per site. A site needs one, but the broker notices a lost connection only after a while."""
+"""The connection limit per site. A site needs one, but the broker does not detect a lost connection immediately."""
 MAX_CHANNELS: Final = 16
 MAX_CONSUMERS: Final = 4
-"""The number of channels per connection, and of consumers per channel."""
+"""The maximum number of channels per connection, and of consumers per channel."""
 MAX_HEADER_BYTES: Final = 4096
 MAX_FRAMES: Final = MAX_REQUEST_BYTES // 2048
-"""The size of a message's properties, and the number of its frames. Clients fill frames of at least 4,096 bytes."""
+"""The limits on a message's property size and frame count. Clients fill frames of at least 4,096 bytes."""
 MAX_HELD_BYTES: Final = 32 << 20
-"""The memory that all of a site's connections may use for unfinished, unsent and unacknowledged messages."""
+"""The memory that all of a site's connections may use for partially received, unsent and unacknowledged messages."""
 
 
 class SiteConnection(Protocol):
@@ -60,7 +60,7 @@ class SiteAccounts:
         return site
 
     def log_out(self, connection: SiteConnection, site: str) -> None:
-        """Forget a connection that has been closed."""
+        """Stop tracking a connection that has been closed."""
         connections = self._connections.get(site, [])
         if connection in connections:
             connections.remove(connection)
@@ -78,7 +78,7 @@ class SiteAccounts:
 @lru_cache
 def _warn_once(site: str) -> None:
     logging.getLogger("fogactors.gateway").warning(
-        "closed a connection of site %s, because the site held more than %d MiB; its token may have been stolen",
+        "closed a connection of site %s, because the site used more than %d MiB; its token may have been stolen",
         site,
         MAX_HELD_BYTES >> 20,
     )
