@@ -26,7 +26,7 @@ from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.token import decode_token
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
-from fogactors.store.sites import MAX_RATE, MAX_UPLOAD_MB, Enrollment
+from fogactors.store.sites import DEFAULT_MAX_RATE, DEFAULT_MAX_UPLOAD_MB, Enrollment
 from fogactors.wire.messages import NodeState, SiteReport
 from fogactors.wire.releases import ReleaseOrder
 from fogactors.wire.url import join_address
@@ -54,12 +54,17 @@ Publishes = Annotated[list[str] | None, _repeated("--publishes", "PATTERN", "Let
 Labels = Annotated[list[str] | None, _repeated("--label", "LABEL", "Let `submit_each` select the site by this label.")]
 MaxRate = Annotated[
     int | None,
-    typer.Option("--max-rate", min=1, metavar="N", help=f"Maximum messages per second. Defaults to {MAX_RATE}."),
+    typer.Option(
+        "--max-rate", min=1, metavar="N", help=f"Maximum messages per second. Defaults to {DEFAULT_MAX_RATE}."
+    ),
 ]
 MaxUpload = Annotated[
     float | None,
     typer.Option(
-        "--max-upload-mb", min=0.01, metavar="MIB", help=f"Maximum MiB per second. Defaults to {MAX_UPLOAD_MB:g}."
+        "--max-upload-mb",
+        min=0.01,
+        metavar="MIB",
+        help=f"Maximum MiB per second. Defaults to {DEFAULT_MAX_UPLOAD_MB:g}.",
     ),
 ]
 Addresses = Annotated[

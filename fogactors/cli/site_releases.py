@@ -60,9 +60,9 @@ async def deploy(
     timeout_s: Timeout = TIMEOUT_S,
     json: Json = False,
 ) -> int:
-    """Install a release at edge sites, and stop at the first site where it fails.
+    """Install a release at edge sites, in batches, and stop if it fails at any of them.
 
-    That site keeps its current release, and the command exits 1. Offline sites update when they reconnect."""
+    Those sites keep their current release, and the command exits 1. Offline sites update when they reconnect."""
     settings = remote_settings()
     bundle = await anyio.to_thread.run_sync(build_release, wheels, files or ())
     release = bundle.manifest
@@ -81,7 +81,8 @@ async def deploy(
                 outcomes = await SiteRollout(clients.store, timeout_s, on_progress).deploy(
                     release, selected, batch_size
                 )
-    return _report(outcomes, json)
+    _report(outcomes, json)
+    return EXIT_FAILED if any(outcome.state in ("failed", "skipped") for outcome in outcomes) else 0
 
 
 @in_loop
@@ -100,7 +101,8 @@ async def rollback(
             selected = await select_sites(clients, names or (), labels or (), everything)
             with _showing_progress(len(selected)) as on_progress:
                 outcomes = await SiteRollout(clients.store, timeout_s, on_progress).roll_back(selected)
-    return _report(outcomes, json)
+    _report(outcomes, json)
+    return EXIT_FAILED if any(outcome.state == "failed" for outcome in outcomes) else 0
 
 
 @contextmanager
@@ -142,7 +144,7 @@ def _showing_progress(total: int) -> Generator[Callable[[SiteRelease], None]]:
             raise
 
 
-def _report(outcomes: Sequence[SiteOutcome], json: bool) -> int:
+def _report(outcomes: Sequence[SiteOutcome], json: bool) -> None:
     if json:
         print_json(outcomes)
     else:
@@ -152,7 +154,6 @@ def _report(outcomes: Sequence[SiteOutcome], json: bool) -> int:
     if skipped := [outcome for outcome in outcomes if outcome.state == "skipped"]:
         names = listed(outcome.site for outcome in skipped)
         print_stderr(f"unchanged, because {skipped[0].release} has not reached them: {names}")
-    return EXIT_FAILED if any(outcome.state == "failed" for outcome in outcomes) else 0
 
 
 def _describe(outcome: SiteOutcome) -> list[str]:
@@ -164,6 +165,6 @@ def _describe(outcome: SiteOutcome) -> list[str]:
             return [f"{outcome.site} is offline, and will switch to {release} when it reconnects"]
         case "failed":
             traceback = [f"  {line}" for line in outcome.traceback.splitlines()]
-            return [f"{outcome.site} has not switched to {release}: {outcome.error}", *traceback]
+            return [f"{release} has failed at {outcome.site}: {outcome.error}", *traceback]
         case "skipped":
             return []

@@ -227,16 +227,16 @@ class Application:
 
         if self._server is None or self._command.reloads:
             return None
-        create = partial(self._create_workers, self._server, settings, persists=True)
+        create = partial(self._create_workers, self._server, settings, always_restarts=True)
         return SiteApplication(self._server, create, journal, settings, self._request, self.first, self.error)
 
     def _create_workers(
-        self, server: ForkServer, settings: Settings, first: ImportedProcess, *, persists: bool = False
+        self, server: ForkServer, settings: Settings, first: ImportedProcess, *, always_restarts: bool = False
     ) -> Workers:
         tier = self._command.largest_tier(settings)
         reloads = self._command.reloads
         shares, local = plan_processes(settings, first.manifest, tier, reloads=reloads)
-        return Workers(server, first, settings, shares, local, reloads=reloads, persists=persists)
+        return Workers(server, first, settings, shares, local, reloads=reloads, always_restarts=always_restarts)
 
     async def reload(self, workers: Workers | None, stopping: Stopping) -> None:
         """With `--reload`, replace the worker processes whenever a file changes."""

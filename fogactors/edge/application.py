@@ -49,11 +49,17 @@ CHECK_S: Final = 0.1
 
 
 class UnhealthyRelease(FogError):
-    """A release has not become healthy. `error` has the application's traceback, if there is one."""
+    """A release has not become healthy.
+
+    Attributes:
+        error: The cause, with the application's traceback if there is one.
+        part: The name of the resource or the job that is failing, if the rest of the release is running.
+    """
 
     def __init__(self, error: ErrorInfo, part: str = "") -> None:
         super().__init__(f"{part} has failed: {summary(error)}" if part else summary(error))
         self.error = error
+        self.part = part
 
 
 class SiteApplication:
@@ -190,14 +196,15 @@ class SiteApplication:
         services = {*imported.manifest.services, *self._other_services}
         if services != {*self.services, *self._other_services} or not self.knows_services:
             await imported.process.kill()
-            await self._change_services(services)
+            await self._change_services(services, is_candidate=request.release != self._request.release)
         return imported
 
-    async def _change_services(self, services: Collection[str]) -> None:
+    async def _change_services(self, services: Collection[str], *, is_candidate: bool) -> None:
         """Restart the site, because the names determine which queues it forwards. This method never returns."""
         names = ", ".join(sorted(services))
-        if self._workers is not None:
-            text = f"it has the services {names}, but a release cannot rename the services of a running site"
+        # The queued tasks of a removed service would be forwarded to the center, even if the release then fails.
+        if is_candidate and (self._workers is not None or not set(self.services) <= set(services)):
+            text = f"it has the services {names}, but a release cannot rename the services of a site"
             raise UnhealthyRelease(ErrorInfo(type="", message=text))
         print_stderr(f"restarting with the services {names}")
         save_local_services(self._journal, services)
@@ -245,7 +252,8 @@ class SiteApplication:
             commit: A function that makes the release the current one. If it fails, the processes are rolled back.
 
         Raises:
-            UnhealthyRelease: The release has failed, and the previous one has been restarted.
+            UnhealthyRelease: The release has failed, and the previous one has been restarted. If that one was not
+                running, a release in which only a resource or a job fails is committed anyway.
         """
         request = ImportRequest(directory)
         self._retry.cancel()  # A hanging import must not delay the release that fixes it.
@@ -255,13 +263,18 @@ class SiteApplication:
             imported = await self._import(request, timeout_s)
             was_running = self._workers is not None
             known_failures = self.failures().keys() - {APPLICATION}
+            partial_failure = None
             try:
                 await self._stop()
-                if imported.manifest.has_child_resources:
-                    checked = await self._import(replace(request, checks_resources=True), timeout_s)
-                    await checked.process.kill()
+                if was_running and imported.manifest.has_child_resources:
+                    await self._check_child_resources(request, timeout_s)
                 workers = await self._start(imported)
-                await _wait_until_healthy(workers, known_failures, timeout_s)
+                try:
+                    await _wait_until_healthy(workers, known_failures, timeout_s)
+                except UnhealthyRelease as failure:
+                    if was_running or not failure.part:
+                        raise
+                    partial_failure = failure
                 if self._stopping.event.is_set():  # The site retries the release after it restarts.
                     await anyio.sleep_forever()
                 commit()
@@ -275,6 +288,24 @@ class SiteApplication:
                 raise
             self._request = request
             self._error = None
+            if partial_failure is not None:
+                text = f"{partial_failure}; the site keeps the release, because it has no working code to return to"
+                raise UnhealthyRelease(replace(partial_failure.error, type="", message=text))
+
+    async def _check_child_resources(self, request: ImportRequest, timeout_s: float) -> None:
+        """Raise `UnhealthyRelease` if a child process cannot open a resource, unless that is already the case."""
+
+        async def check(request: ImportRequest) -> UnhealthyRelease | None:
+            try:
+                checked = await self._import(replace(request, checks_resources=True), timeout_s)
+            except UnhealthyRelease as failure:
+                return failure
+            await checked.process.kill()
+            return None
+
+        failure = await check(request)
+        if failure is not None and str(failure) != str(await check(self._request)):
+            raise failure
 
 
 async def _wait_until_healthy(workers: Workers, known_failures: Collection[str], timeout_s: float) -> None:

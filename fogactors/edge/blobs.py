@@ -18,6 +18,10 @@ from fogactors.util.files import link_or_copy
 from fogactors.wire.operations import Blob
 
 
+class HashMismatch(PayloadLost):
+    """A complete blob does not match its hash, and has been deleted."""
+
+
 def received(blob: Blob, peer: str) -> Path | None:
     """Return the path of a blob that a peer has sent completely, or `None` if there is none."""
     path = local_cache().root / blob.id / _name(blob, peer)
@@ -33,7 +37,7 @@ async def append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
     Raises:
         MessageTooLarge: The blob is larger than the disk.
         StoreFull: The rest of the blob does not fit on the disk.
-        PayloadLost: The complete blob does not match its hash.
+        HashMismatch: The complete blob does not match its hash.
     """
     cache = local_cache()
     is_first_part = offset == 0 and len(data) > 0
@@ -58,7 +62,7 @@ async def _append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
                 return file.tell()
         if await run_local(blob.size, content_id, path) != blob.id:
             path.unlink(missing_ok=True)
-            raise PayloadLost("a large value does not match its hash, so it will be transferred again")
+            raise HashMismatch("a large value does not match its hash, so it will be transferred again")
         await run_local(blob.size, seal, path)
     if cache.find(Reference("bytes", blob.id, blob.size), may_borrow=False) is None:
         with cache.replacing(path.with_name("data")) as draft:

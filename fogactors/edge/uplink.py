@@ -339,7 +339,7 @@ class Uplink:
 
     async def download_file(self, reference: Reference) -> Path:
         """Download a file of a release to the cache. Other transfers share the link instead of waiting for it."""
-        return await self._download(reference, NORMAL_RANK, takes_turns=False)
+        return await self._download(reference, NORMAL_RANK, is_serialized=False)
 
     async def _upload(
         self, reference: Reference, source: Path | bytes, rank: float, on_sent: Callable[[int], None]
@@ -363,7 +363,7 @@ class Uplink:
             raise FogError(str(error)) from None
 
     async def _download(
-        self, reference: Reference, rank: float, task_id: str = "", *, takes_turns: bool = True
+        self, reference: Reference, rank: float, task_id: str = "", *, is_serialized: bool = True
     ) -> Path:
         blob = Blob(reference.id, reference.size)
 
@@ -374,8 +374,9 @@ class Uplink:
         start = await blobs.append(blob, _CENTER, 0, b"")
         await self.payloads.keeper.count(blob.size - start)
         progress = SiteTransfer(direction="download", name=reference.name, done=start, size=blob.size, task_id=task_id)
+        is_serialized &= blob.size > LARGE_TRANSFER_BYTES  # Small commands must not wait for a large download.
         with self._reporting(progress):
-            await _transfer(self._download_window, rank, progress, receive, takes_turns=takes_turns)
+            await _transfer(self._download_window, rank, progress, receive, is_serialized=is_serialized)
         path = blobs.received(blob, _CENTER)
         if path is None:
             raise PayloadLost("a large value was removed from the cache during its download")
@@ -413,14 +414,14 @@ async def _transfer(
     progress: SiteTransfer,
     move: Callable[[int, int], Awaitable[int]],
     *,
-    takes_turns: bool = True,
+    is_serialized: bool = True,
 ) -> None:
     """Transfer a blob's remaining parts in order.
 
     Args:
         progress: The size of the blob and the offset to resume from. This function updates it.
         move: A function that takes an offset and a size, and returns the number of bytes that the receiver has.
-        takes_turns: Whether a large transfer waits for the earlier ones of its rank, and delays the later ones.
+        is_serialized: Whether a large transfer waits for the earlier ones of its rank, and delays the later ones.
     """
     errors: list[FogError] = []
     offset = progress.done
@@ -439,7 +440,7 @@ async def _transfer(
         finally:
             window.use(-size, rank)
 
-    turn = window.transfers[rank] if takes_turns and end - offset > window.large_bytes else nullcontext()
+    turn = window.transfers[rank] if is_serialized and end - offset > window.large_bytes else nullcontext()
     async with anyio.create_task_group() as parts, turn:
         while offset < end and not errors:
             await window.wait_for_room(rank)

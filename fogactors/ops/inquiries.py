@@ -24,7 +24,7 @@ from fogactors.wire.topology import command_exchange
 
 GATEWAY_S: Final = 3.0
 """The time in seconds to wait for the gateway that serves the site."""
-SILENCE_S: Final = 30.0
+REPLY_TIMEOUT_S: Final = 30.0
 """The timeout in seconds between two replies. The site sends a keepalive every few seconds while a command runs."""
 
 
@@ -94,4 +94,4 @@ async def _read_output(site: str, replies: _Replies, write: Callable[[CommandOut
                 if outcome == "unsupported":
                     raise ConfigError(f"site {site} runs fogactors 0.3, but --site needs version 0.4 at the site")
             is_sent = True
-            deadline = loop_time() + SILENCE_S
+            deadline = loop_time() + REPLY_TIMEOUT_S

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fogactors.service.service import Service
 
 
-class Starter:
+class DeferredStarter:
     """A helper that starts handlers and jobs, and defers those whose resources are not open yet.
 
     Meanwhile, their events and calls wait in the broker, where other workers can take them.
@@ -66,7 +66,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     settings = program.settings
     is_alone = program.context.executor(program.tier).runs_everything
     labels = None if is_alone else (settings.node.name, *settings.node.labels)
-    starter = Starter()
+    starter = DeferredStarter()
     async with AsyncExitStack() as stack:
         if internals.has_messaging or internals.actor_types:
             session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
@@ -118,7 +118,7 @@ async def _list_subscriptions(service: Service, program: Program) -> None:
 
 @asynccontextmanager
 async def serve_messages(
-    service: Service, session: Session, store: str | None, unknown_for_s: float, starter: Starter | None = None
+    service: Service, session: Session, store: str | None, unknown_for_s: float, starter: DeferredStarter | None = None
 ) -> AsyncGenerator[None]:
     """Handle a service's events and remote calls, and wait for running handlers on exit.
 
@@ -130,7 +130,7 @@ async def serve_messages(
             event's data, in seconds.
         starter: The starter that defers handlers. Without one, the service's resources must be open.
     """
-    starter = starter or Starter()
+    starter = starter or DeferredStarter()
     async with AsyncExitStack() as stack:
         if service.internals.event_handlers:  # A service without handlers may lack the broker permissions for events.
             host = current_host.get()
@@ -154,7 +154,7 @@ async def start_background(
     system: ActorSystem,
     backoff: Backoff,
     labels: Collection[str] | None = None,
-    starter: Starter | None = None,
+    starter: DeferredStarter | None = None,
 ) -> None:
     """Start a service's background jobs.
 
@@ -165,7 +165,7 @@ async def start_background(
         labels: The worker's labels and node name, or `None` to start every job.
         starter: The starter that defers jobs. Without one, the service's resources must be open.
     """
-    starter = starter or Starter()
+    starter = starter or DeferredStarter()
     for job in service.internals.background_jobs.values():
         if labels is not None and job.on not in (None, *labels):
             continue

@@ -27,8 +27,8 @@ CERTIFICATE: Final = transient("fog:sites:certificate")
 ORDERS: Final = "fog:sites:orders"
 SUBSCRIPTIONS: Final = "fog:sites:subscriptions"
 
-MAX_RATE: Final = 1000
-MAX_UPLOAD_MB: Final = 10.0
+DEFAULT_MAX_RATE: Final = 1000
+DEFAULT_MAX_UPLOAD_MB: Final = 10.0
 """The default quota of a site, in messages per second and in MiB per second."""
 
 _READ: Final = LuaScript("nodes/read")
@@ -53,8 +53,8 @@ class Enrollment(Struct, frozen=True, kw_only=True, omit_defaults=True):
     submits: tuple[str, ...] = ()
     publishes: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()
-    max_rate: Annotated[int, Meta(ge=1)] = MAX_RATE
-    max_upload_mb: Annotated[float, Meta(gt=0)] = MAX_UPLOAD_MB
+    max_rate: Annotated[int, Meta(ge=1)] = DEFAULT_MAX_RATE
+    max_upload_mb: Annotated[float, Meta(gt=0)] = DEFAULT_MAX_UPLOAD_MB
     key: str
     password_sha256: str = ""
 

@@ -35,7 +35,7 @@ class ReleaseManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The content of a release.
 
     Attributes:
-        id: The application's name and version, and a hash of the files, as in `shop-1.4.0-3fa9c1d2`.
+        id: The application's name and version, and a hash of the files, as in `shop-1.4.0-3fa9c1d207be`.
         fogactors: The versions of fogactors that the release needs, such as `>=0.4,<0.5`.
     """
 
@@ -45,7 +45,7 @@ class ReleaseManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ReleaseOrder(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The release that an operator wants a site to run. The site tries each order once.
+    """The release that an operator wants a site to run. The site does not retry an order that has failed.
 
     Attributes:
         release, previous: The IDs of the release and of the one that a rollback returns to. An empty string stands

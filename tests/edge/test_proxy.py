@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from fogactors.bus.proxy import Proxy
-from fogactors.errors import ConfigError
+from fogactors.errors import AccessRefused
 from tests.edge.fleet import WAIT_S, Fleet
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools
@@ -92,8 +92,19 @@ def test_no_proxy_lists_the_hosts_that_are_reached_directly(exceptions, host, ap
     assert proxy.applies_to(host, 5671) == applies
 
 
-@pytest.mark.parametrize("url", ["https://a:secret@proxy:1", "http://a:secret@proxy:port", "http://a:secret/b@proxy"])
-def test_invalid_proxy_url_is_rejected_without_showing_its_password(url):
-    with pytest.raises(ConfigError, match="HTTPS_PROXY must be") as caught:
-        Proxy.from_environment({"HTTPS_PROXY": url})
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://a:secret@proxy:1",
+        "http://a:secret@proxy:port",
+        "http://a:secret/b@proxy",
+        "http://a:b@secret/c@proxy",
+        "http://a:secret%E2%82%AC@proxy",
+    ],
+)
+@pytest.mark.asyncio
+async def test_invalid_proxy_url_is_rejected_on_use_without_showing_its_password(url):
+    proxy = Proxy.from_environment({"HTTPS_PROXY": url})
+    with pytest.raises(AccessRefused, match="HTTPS_PROXY must be") as caught:
+        await proxy.connect("fog.example.org", 5671)
     assert "secret" not in str(caught.value)

@@ -11,11 +11,12 @@ import anyio
 import anyio.to_thread
 import pika
 import pytest
+from msgspec import Raw, json
 from msgspec.structs import replace
 from pika.frame import Body, Header, Method
 
 from fogactors import File
-from fogactors.edge.gateway import quota
+from fogactors.edge.gateway import peer, quota
 from fogactors.edge.gateway.quota import BURST_S, MAX_DELAY_S, MAX_DELAYED_BYTES, Throttle
 from fogactors.edge.protocol import Forwarded
 from fogactors.embedded.broker.server import sites
@@ -27,7 +28,7 @@ from fogactors.wire.sites import MAX_REQUEST_BYTES, ingress
 from fogactors.wire.topology import EVENTS, Binding, Queue, Topology
 from tests.edge.attacker import requests_of, url_of
 from tests.edge.network import Network
-from tests.edge.test_security import batch, task
+from tests.edge.test_security import batch, stolen, task, upload
 from tests.support.errors import Mentions, raises
 from tests.support.polling import TIMEOUT_S, eventually
 from tests.tasks.payloads.support import data
@@ -65,6 +66,18 @@ async def test_throttle_rejects_what_it_cannot_delay(debt_s, size):
     throttle.charge(BURST_S + debt_s)
     with raises(FogError, "exceeded its quota"):
         await throttle.admit(0, size)
+
+
+@pytest.mark.system
+async def test_messages_that_reuse_a_large_value_are_throttled(tmp_path, monkeypatch):
+    monkeypatch.setattr(quota, "BURST_S", 0.001)
+    monkeypatch.setattr(peer, "SCAN_BYTES_PER_S", 1)
+    async with stolen(tmp_path) as (_, send):
+        args = Raw(b'{"value":%b}' % await upload(send, json.encode("x" * 250_000)))
+        tasks = [task(str(number), args=args) for number in range(100)]
+        errors = (await send(batch("work.hub", *tasks), Forwarded)).errors
+        assert 0 not in errors
+        assert ("FogError", Mentions("quota")) in errors.values()
 
 
 async def set_quota(net: Network, **limits: float) -> None:

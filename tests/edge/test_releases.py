@@ -52,6 +52,12 @@ async def crash() -> None:
     await asyncio.sleep(0.5)
     os._exit(1)
 """
+RENAMED = """
+cams = Service("renamed")
+
+@cams.task
+async def idle() -> None: ...
+"""
 UNPLUGGED = """
 @cams.resource
 def sensor():
@@ -145,6 +151,36 @@ async def test_site_accepts_releases_only_with_the_option_and_tls(tmp_path):
         assert (plain.code, plain.err) == (2, Mentions("--releases requires TLS"))
 
 
+@pytest.mark.slow
+async def test_offline_site_keeps_its_release_if_its_state_file_is_damaged(tmp_path):
+    async with one_site(tmp_path) as (fleet, site, uplink):
+        await deploy(fleet, *fleet.release("2.0"))
+        await site.process.stop()
+        disconnect(uplink)
+        (site.releases / "state.json").write_bytes(bytes(100))
+        await site.start("--releases", str(site.releases)).line("worker-cams is up", WAIT_S)
+        assert await site.describe() == "2.0 model 2.0"
+
+
+@pytest.mark.slow
+async def test_repeated_deployment_repairs_a_damaged_file(tmp_path):
+    async with one_site(tmp_path) as (fleet, site, _):
+        await deploy(fleet, *fleet.release("2.0"))
+        [model] = site.releases.glob("*/files/model.txt")
+        model.unlink()
+        model.write_text("model bad")
+        await deploy(fleet, *fleet.release("2.0"))
+        assert [path.read_text() for path in site.releases.glob("*/files/model.txt")].count("model 2.0") == 1
+
+
+@pytest.mark.slow
+async def test_python_in_a_subprocess_imports_the_release(tmp_path):
+    async with one_site(tmp_path) as (fleet, _, _):
+        helper = write_wheel(tmp_path, "a_helper", "1", {"a_helper": ""})
+        prelude = "import subprocess; subprocess.run(['python', '-m', 'a_helper'], check=True)"
+        await deploy(fleet, *fleet.release("2.0", needs=["a-helper"], prelude=prelude), str(helper))
+
+
 async def test_two_sites_cannot_share_a_directory_for_releases(tmp_path):
     async with one_site(tmp_path) as (fleet, north, _):
         south = await fleet.add_site("south")
@@ -199,12 +235,33 @@ async def test_release_that_starts_but_is_unhealthy_is_rolled_back(tmp_path, pos
 
 
 @pytest.mark.slow
-async def test_resource_that_was_already_failing_does_not_prevent_an_update(tmp_path):
+@pytest.mark.parametrize("postlude", [UNPLUGGED, CHILD_RESOURCE], ids=["worker", "child process"])
+async def test_resource_that_was_already_failing_does_not_prevent_an_update(tmp_path, postlude):
     async with one_site(tmp_path, start=False) as (fleet, site, _):
-        site.write_code(application("1.0", postlude=UNPLUGGED))
+        site.write_code(application("1.0", postlude=postlude))
         await site.start_with_releases()
-        await deploy(fleet, *fleet.release("2.0", postlude=UNPLUGGED))
+        await deploy(fleet, *fleet.release("2.0", postlude=postlude))
         assert await site.describe() == "2.0 model 2.0"
+
+
+@pytest.mark.slow
+async def test_site_without_working_code_keeps_a_release_that_works_in_part(tmp_path):
+    async with one_site(tmp_path, start=False) as (fleet, site, _):
+        site.write_code(application("1.0", prelude="import a_missing_module"))
+        await site.start_with_releases()
+        done = await fleet.run(*fleet.release("2.0", postlude=UNPLUGGED), "--all")
+        assert (done.code, done.out) == (1, Mentions("unplugged", "the site keeps the release"))
+        assert await site.describe() == "2.0 model 2.0"
+
+
+@pytest.mark.slow
+async def test_release_cannot_rename_the_service_of_a_broken_site(tmp_path):
+    async with one_site(tmp_path) as (fleet, site, _):
+        await site.process.stop()
+        site.write_code(application("1.1", prelude="import a_missing_module"))
+        await site.start_with_releases()
+        done = await fleet.run(*fleet.release("2.0", postlude=RENAMED), "--all")
+        assert (done.code, done.out) == (1, Mentions("cannot rename the services"))
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from uuid import uuid4
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.core.scopes import background
 from fogactors.errors import ConfigError
@@ -43,23 +44,25 @@ class Sites:
 
     async def run(self, name: str) -> None:
         status = ReleaseStatus(fogactors="0.4.0")
+        previous = ""
         while True:
             order = (await self.store.sites.orders()).get(name)
             if name not in self.offline and order and order.id != status.order:
                 self.started[name] = anyio.current_time()
                 stage = self.vanishing.get(name, "starting")
                 for _ in range(UPDATE_S):
-                    await self._report(name, ReleaseStatus(fogactors="0.4.0", order=order.id, stage=stage))
+                    await self.report(name, ReleaseStatus(fogactors="0.4.0", order=order.id, stage=stage))
                 if name in self.vanishing:
                     self.offline.add(name)
                     continue
-                if name not in self.failing:
+                if name not in self.failing and self.current[name] != order.release:
+                    previous = self.current[name]
                     self.current[name] = order.release
                 stage = "failed" if name in self.failing else "done"
-                status = ReleaseStatus(fogactors="0.4.0", current=self.current[name], order=order.id, stage=stage)
-            await self._report(name, status)
+                status = replace(status, current=self.current[name], previous=previous, order=order.id, stage=stage)
+            await self.report(name, status)
 
-    async def _report(self, name: str, status: ReleaseStatus) -> None:
+    async def report(self, name: str, status: ReleaseStatus) -> None:
         if name not in self.offline:
             uplink = UplinkReport(is_connected=True, release=status)
             beat = Heartbeat(node=name, role="site", at=self.store.clock.now(), uplink=uplink)
@@ -120,6 +123,12 @@ async def test_order_of_a_site_that_went_offline_is_withdrawn_after_a_failure():
         assert await sites.desired() == {"a": "", "b": "v1"}
 
 
+async def test_offline_sites_are_spared_if_the_first_site_disappears_while_downloading():
+    async with running_sites(vanishing={"a": "downloading"}, offline={"b", "c", "d", "e"}) as sites:
+        assert await sites.deploy("v1") == ["pending", "skipped", "skipped", "skipped", "skipped"]
+        assert await sites.desired() == {"a": "v1"}
+
+
 async def test_rollback_affects_only_the_sites_that_the_deployment_has_reached():
     async with running_sites() as sites:
         await sites.deploy("v1")
@@ -128,6 +137,31 @@ async def test_rollback_affects_only_the_sites_that_the_deployment_has_reached()
         sites.failing = set()
         assert states(await sites.rollout().roll_back(NAMES)) == ["done", "done", "skipped", "skipped", "skipped"]
         assert sites.current == dict.fromkeys(NAMES, "v1")
+
+
+async def test_rollback_returns_to_the_release_that_the_site_has_kept():
+    async with running_sites() as sites:
+        await sites.deploy("v1")
+        await sites.deploy("v2")
+        order = (await sites.store.sites.orders())["a"]
+        await sites.store.sites.write_orders({"a": replace(order, previous="a release that has failed")})
+        await sites.rollout().roll_back(["a"])
+        assert sites.current["a"] == "v1"
+
+
+async def test_download_that_keeps_failing_stops_the_rollout():
+    async def fail_to_download() -> None:
+        while True:
+            order = (await sites.store.sites.orders()).get("a")
+            status = ReleaseStatus(fogactors="0.4.0", order=order.id if order else "", stage="downloading")
+            await sites.report("a", replace(status, error="no space"))
+
+    sites = Sites(create_store(f"memory://{uuid4().hex}", "test"))
+    async with background(fail_to_download):
+        await anyio.sleep(1)
+        [outcome] = await sites.rollout().deploy(ReleaseManifest(id="v1", files=()), ["a"], 1)
+    await close_store(sites.store)
+    assert (outcome.state, outcome.error) == ("failed", Mentions("no space"))
 
 
 async def test_repeated_rollback_changes_nothing():

@@ -73,6 +73,17 @@ async def test_download_does_not_delay_later_commands_of_its_queue(tmp_path):
             assert site.uplink.transfers
 
 
+async def test_download_does_not_delay_a_later_command_with_a_small_file(tmp_path):
+    async with Network.open(tmp_path) as net:
+        install = define_install(net)
+        async with net.running_site() as site, net.site_worker(), net.cams:
+            await install.submit(large_file())
+            await eventually(lambda: site.uplink.transfers, "the download")
+            small = await install.submit(File.from_bytes(data(1)[:200_000], "labels.txt"))
+            await small.result(TIMEOUT_S)
+            assert site.uplink.transfers
+
+
 async def test_cancellation_stops_an_upload(tmp_path):
     async with Network.open(tmp_path) as net:
 

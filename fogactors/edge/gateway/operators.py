@@ -20,7 +20,7 @@ from fogactors.wire.operations import Blob
 from fogactors.wire.releases import ReleaseOrder
 from fogactors.wire.topology import REPLIES
 
-UNSENT_S: Final = 20.0
+INQUIRY_TTL_S: Final = 20.0
 """The time in seconds after which an unsent inquiry expires, because the operator's command is about to time out."""
 MAX_INQUIRIES: Final = 32
 
@@ -83,7 +83,7 @@ class OperatorRelay:
 
     def take_inquiries(self) -> list[Inquiry]:
         """Return the inquiries that have not been sent. Each one is sent at most once."""
-        inquiries = [inquiry for inquiry, queued_at in self._unsent if loop_time() < queued_at + UNSENT_S]
+        inquiries = [inquiry for inquiry, queued_at in self._unsent if loop_time() < queued_at + INQUIRY_TTL_S]
         self._unsent = []
         return inquiries
 

@@ -51,6 +51,10 @@ MAX_BODY_BYTES: Final = 64 << 20
 """The size of the largest message that a gateway reads into memory."""
 REFERENCE_BYTES: Final = 16 * 1024
 """The minimum size that a payload counts toward `MAX_BODY_BYTES`. This limits the number of files to read."""
+FILE_BYTES: Final = 4096
+"""The size that a file counts toward `MAX_BODY_BYTES`."""
+SCAN_BYTES_PER_S: Final = 32 << 20
+"""The rate at which a site's payloads are checked, unless its upload quota is higher. Messages can reuse a payload."""
 MAX_DEPTH: Final = 16
 PAYLOAD_RETRY_S: Final = 5.0
 MAX_OFFERED: Final = 10_000
@@ -157,6 +161,7 @@ class SitePeer:
         self.recent: OrderedDict[str, None] = OrderedDict()
         self.bulk = Throttle()
         self.control = Throttle()
+        self._scans = Throttle()
         self._leased: OrderedDict[Blob, None] = OrderedDict()
         self._leased_bytes = 0
         self._offered: OrderedDict[Blob, None] = OrderedDict()
@@ -182,7 +187,7 @@ class SitePeer:
     @property
     def throttled_at(self) -> float:
         """The event loop time at which the site last exceeded its quota."""
-        return max(self.bulk.throttled_at, self.control.throttled_at)
+        return max(throttle.throttled_at for throttle in (self.bulk, self.control, self._scans))
 
     def remember(self, task_id: str) -> None:
         _add(self.recent, task_id, MAX_RECENT)
@@ -222,7 +227,10 @@ class SitePeer:
         if request.blob.size > payloads.config.cache_mb << 20:
             text = f"a payload of {format_size(request.blob.size)} exceeds [payloads] cache_mb at the site's gateway"
             raise MessageTooLarge(text)
-        size = await blobs.append(request.blob, self.name, request.offset, request.data)
+        try:
+            size = await blobs.append(request.blob, self.name, request.offset, request.data)
+        except blobs.HashMismatch as error:  # Only the classes in `fogactors.errors` can be sent to a site.
+            raise PayloadLost(str(error)) from None
         self._count_lease(request.blob)
         overhead = INLINE_BYTES if request.offset == 0 else 0
         await payloads.keeper.count(len(request.data) + overhead)
@@ -240,20 +248,24 @@ class SitePeer:
         """Check that the site has uploaded the payloads that a message refers to, so that it cannot use any others.
 
         Raises:
-            MessageTooLarge: The message would be too large with its values inlined. Files do not count.
+            MessageTooLarge: The message would be too large with its values inlined, or has too many files.
             WireError: A payload or a reference is invalid.
+            FogError: The site must send the message again later.
         """
+        if has_references(body):
+            self._scans.require_credit()
         remaining = MAX_BODY_BYTES
         pending = [(body, 0)]
         try:
             for data, depth in pending:  # The loop also visits the payloads that it appends.
                 for reference in iter_untrusted(data):
                     path = self._require_upload(Blob(reference.id, reference.size))
-                    if reference.kind != "file":
-                        remaining -= max(reference.size, REFERENCE_BYTES)
+                    size = FILE_BYTES if reference.kind == "file" else max(reference.size, REFERENCE_BYTES)
+                    remaining -= size
                     if remaining < 0 or depth > MAX_DEPTH:
                         limit = format_size(MAX_BODY_BYTES)
-                        raise MessageTooLarge(f"the values in a site's message exceed {limit}; send a `File` instead")
+                        raise MessageTooLarge(f"the values in a site's message exceed {limit}; send one `File` instead")
+                    self._scans.charge(min(size / SCAN_BYTES_PER_S, self.cost_s(0, size)))
                     if reference.kind == "json":
                         pending.append((blobs.read_part(path, 0, reference.size), depth + 1))
         except BAD_VALUE as error:

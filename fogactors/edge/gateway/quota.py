@@ -16,6 +16,7 @@ MAX_DELAY_S: Final = 10.0
 """The maximum delay of a request, in seconds. It is well below the timeout after which a site reconnects."""
 MAX_DELAYED_BYTES: Final = 8 << 20
 """The maximum total size of the delayed requests, which stay in the gateway's memory."""
+_OVER_QUOTA: Final = "the site has exceeded its quota at the center, so the request will be retried later"
 
 
 class Throttle:
@@ -33,7 +34,7 @@ class Throttle:
         self._paid_until = -math.inf
         """The time at which the quota will have covered all the requests that have been admitted."""
         self._delayed_bytes = 0
-        self._turn = anyio.Lock(fast_acquire=True)
+        self._lock = anyio.Lock(fast_acquire=True)
 
     async def admit(self, cost_s: float, size: int) -> None:
         """Wait until the quota allows a request. Requests are admitted in order.
@@ -50,16 +51,23 @@ class Throttle:
         if start_at > now:
             self.throttled_at = now
             if start_at > now + MAX_DELAY_S or self._delayed_bytes + size > MAX_DELAYED_BYTES:
-                raise FogError("the site has exceeded its quota at the center, so the request will be retried later")
+                raise FogError(_OVER_QUOTA)
         self.charge(cost_s)
 
         self._delayed_bytes += size
         try:
-            async with self._turn:
+            async with self._lock:
                 if start_at > loop_time():
                     await anyio.sleep_until(start_at)
         finally:
             self._delayed_bytes -= size
+
+    def require_credit(self) -> None:
+        """Raise `FogError` if the quota is used up. Use this instead of `admit` where waiting is not possible."""
+        now = loop_time()
+        if self._paid_until - BURST_S > now:
+            self.throttled_at = now
+            raise FogError(_OVER_QUOTA)
 
     def charge(self, cost_s: float) -> None:
         """Use some of the quota without waiting. This delays later requests."""

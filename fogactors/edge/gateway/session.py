@@ -117,6 +117,8 @@ class SiteSession:
             if not self._has_warned:
                 self._has_warned = True
                 _log.warning("rejected a message in %s that has no valid user_id or correlation_id", delivery.queue)
+            with suppress(FogError):
+                await self._throttle(None, len(delivery.body))
             await delivery.reject()
             return
         correlation_id = match[0]

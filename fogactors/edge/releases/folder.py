@@ -3,6 +3,7 @@
 | Name | Content |
 |---|---|
 | `state.json` | The `FolderState`. Replacing this file is the only step that changes the current release. |
+| `state.backup.json` | A copy, which is used if that file is damaged |
 | `lock` | An empty file that the running site has locked |
 | `<order>/files` | The verified wheels and data files of the release that an order has installed |
 | `<order>/env` | A virtual environment with its packages, which can also import the site's own packages |
@@ -32,6 +33,7 @@ from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.releases import ReleaseManifest
 
 STATE_FILE: Final = "state.json"
+BACKUP_FILE: Final = "state.backup.json"
 _ORDER_ID: Final = re.compile(r"[0-9a-f]{16}")
 
 
@@ -49,7 +51,7 @@ class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
         current, previous: The running release and the one before it, or `None` for the original code.
         order: The ID of the last order that has finished.
         failed_release, error: The release and the error of that order, if it has failed.
-        trying, tries: The ID of the order that was started last, and the number of times it was started.
+        starting_order, attempts: The ID of the order that was started last, and the number of times it was started.
     """
 
     current: Installation | None = None
@@ -57,8 +59,8 @@ class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     order: str = ""
     failed_release: str = ""
     error: ErrorInfo | None = None
-    trying: str = ""
-    tries: int = 0
+    starting_order: str = ""
+    attempts: int = 0
 
     @property
     def installations(self) -> list[Installation]:
@@ -70,15 +72,20 @@ class ReleaseFolder:
 
     def __init__(self, root: Path) -> None:
         self.root = root.expanduser().absolute()
-        self.state = FolderState()
         try:
             self.root.mkdir(0o700, parents=True, exist_ok=True)
-            with suppress(FileNotFoundError):
-                self.state = json.decode((self.root / STATE_FILE).read_bytes(), type=FolderState)
+            self.state = self._read(STATE_FILE) or self._read(BACKUP_FILE) or FolderState()
         except OSError as error:
             raise ConfigError(f"cannot use --releases {root}: {error.strerror}") from error
-        except DecodeError as error:  # The site then reports no order, so the center resends the latest one.
-            print_stderr(f"{self.root / STATE_FILE} is damaged, so the site's release will be reinstalled: {error}")
+
+    def _read(self, name: str) -> FolderState | None:
+        try:
+            return json.decode((self.root / name).read_bytes(), type=FolderState)
+        except FileNotFoundError:
+            return None
+        except DecodeError as error:  # A site that has no state reports no order, so the center resends the latest one.
+            print_stderr(f"ignoring {self.root / name}, which is damaged: {error}")
+            return None
 
     @property
     def current_directory(self) -> str:
@@ -90,13 +97,18 @@ class ReleaseFolder:
 
     def save(self, state: FolderState) -> None:
         """Replace the state atomically, so that the change survives a power failure. Raises `OSError`."""
-        draft = self.root / f"{STATE_FILE}.new"
+        self._write(STATE_FILE, state)
+        self.state = state
+        with suppress(OSError):
+            self._write(BACKUP_FILE, state)
+
+    def _write(self, name: str, state: FolderState) -> None:
+        draft = self.root / f"{name}.new"
         with draft.open("wb") as file:
             file.write(json.encode(state))
             file.flush()
             sync_file(file.fileno())
-        replace_durably(draft, self.root / STATE_FILE)
-        self.state = state
+        replace_durably(draft, self.root / name)
 
     def copies_of(self, sha256: str) -> Iterator[Path]:
         """Yield the files of the kept releases that had a given hash when they were installed."""
@@ -162,3 +174,4 @@ def activate(directory: Path) -> None:
     sys.path.insert(0, str(packages))
     site.addsitedir(str(packages))  # This processes the packages' `.pth` files.
     os.environ[FILES_DIR] = str(files_in(directory))
+    os.environ["PATH"] = os.pathsep.join([str(environment_in(directory) / "bin"), *os.get_exec_path()])

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from fogactors.core import Backoff
 from fogactors.edge.application import SiteApplication, UnhealthyRelease
+from fogactors.edge.blobs import HashMismatch
 from fogactors.edge.protocol import ReleaseFileRequest, Update
 from fogactors.edge.releases.folder import FolderState, Installation, ReleaseFolder, files_in
 from fogactors.edge.releases.install import InstallFailed, install, is_intact, require_space, version_problem
@@ -35,7 +36,7 @@ from fogactors.wire.messages import ErrorInfo, ReleaseStatus
 from fogactors.wire.operations import Blob
 from fogactors.wire.releases import ReleaseFile, ReleaseManifest, release_name
 
-MAX_TRIES: Final = 3
+MAX_ATTEMPTS: Final = 3
 """The maximum number of attempts to start a release, because the release may be causing the machine to restart."""
 RETRY: Final = Backoff(first_s=0.5, max_s=30.0)
 
@@ -100,19 +101,18 @@ class Updater:
             if update is None:
                 continue
             try:
-                await self._carry_out(update)
+                await self._execute(update)
             except Exception as error:  # A failed release must not stop the site.
                 await self._fail(update, error)
             await anyio.to_thread.run_sync(self._folder.remove_unused)
             if self._latest is update:
                 self.status = self._finished_status()
 
-    async def _carry_out(self, update: Update) -> None:
+    async def _execute(self, update: Update) -> None:
         order = update.order
         folder = self._folder
         state = folder.state
-        needs_repair = state.current is not None and bool(self._application.failures())
-        if _id_of(state.current) == order.release and not needs_repair:
+        if _id_of(state.current) == order.release and not await self._needs_repair(state.current):
             folder.save(FolderState(current=state.current, previous=state.previous, order=order.id))
             return
 
@@ -122,10 +122,10 @@ class Updater:
         if self._latest is not update:
             return
 
-        tries = state.tries + 1 if state.trying == order.id else 1
-        if tries > MAX_TRIES:
-            raise InstallFailed(f"the site restarted {MAX_TRIES} times while it was starting the release")
-        folder.save(replace(state, trying=order.id, tries=tries))
+        attempts = state.attempts + 1 if state.starting_order == order.id else 1
+        if attempts > MAX_ATTEMPTS:
+            raise InstallFailed(f"the site restarted {MAX_ATTEMPTS} times while it was starting the release")
+        folder.save(replace(state, starting_order=order.id, attempts=attempts))
 
         def commit() -> None:
             is_same = _id_of(state.current) == order.release
@@ -135,6 +135,15 @@ class Updater:
         self._report(update, "starting")
         await self._application.switch(folder.directory_of(installation), order.timeout_s, commit)
         log_event(ReleaseProgress(release_name(order.release), "done"))
+
+    async def _needs_repair(self, installation: Installation | None) -> bool:
+        if installation is None:
+            return False
+        directory = files_in(self._folder.root / installation.directory)
+        for file in installation.release.files:
+            if not await anyio.to_thread.run_sync(is_intact, directory / file.name, file):
+                return True
+        return bool(self._application.failures())
 
     async def _prepare(self, update: Update) -> Installation | None:
         """Return the installation of an order's release, after downloading and installing it if necessary."""
@@ -182,11 +191,16 @@ class Updater:
         """Download a file to the cache, and resume after each outage."""
         rng = new_rng()
         failures = 0
+        has_mismatched = False
         while True:
             try:
                 return await self._try_download(file)
             except InstallFailed:
                 raise
+            except HashMismatch:
+                if has_mismatched:
+                    raise InstallFailed(f"the center's copy of {file.name} is damaged") from None
+                has_mismatched = True  # A power failure may have damaged the parts that the site had.
             except FogError as error:
                 self.status = replace(self.status, error=summary(error_info(error)))
             if self._uplink.is_connected:

@@ -57,7 +57,7 @@ def check_site_applications(snapshot: SystemStatus) -> Iterator[Problem]:
             yield Problem(
                 "application_failed",
                 f"the application of site {node.name} is not running: {uplink.application_error}",
-                "The site runs no tasks. It keeps forwarding its backlog, and retries with increasing delays.",
+                "The site runs no tasks. It stays connected, and retries with increasing delays.",
                 show,
             )
         if uplink.release and uplink.release.stage == "failed":

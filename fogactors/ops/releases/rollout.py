@@ -23,7 +23,7 @@ from fogactors.util.text import listed
 from fogactors.wire.releases import ReleaseManifest, ReleaseOrder, release_name
 
 POLL_S: Final = 0.5
-SILENCE_S: Final = 90.0
+PROGRESS_TIMEOUT_S: Final = 90.0
 """The time in seconds that a site may take to confirm its order, or may be offline while it starts a release."""
 TRACEBACK_S: Final = 10.0
 """The time in seconds to wait for the report that has the traceback of a failure."""
@@ -45,7 +45,7 @@ class SiteOutcome(Struct, frozen=True):
 
 def check_sites(release: ReleaseManifest, sites: Sequence[SiteRelease]) -> None:
     """Raise `ConfigError` if a site is known to reject a release. An offline site checks it later."""
-    closed = [site.name for site in sites if site.is_online and site.status is None]
+    closed = [site.name for site in sites if site.node is not None and site.status is None]
     if closed:
         raise ConfigError(
             f"these sites do not accept releases: {listed(closed)}; start them with --releases DIR, or select others"
@@ -70,7 +70,7 @@ class SiteRollout:
         self._on_progress = on_progress
 
     async def deploy(self, release: ReleaseManifest, names: Sequence[str], batch_size: int) -> list[SiteOutcome]:
-        """Update one site, and then the others in batches. Stop at the first failure.
+        """Update one site, and then the others in batches. Stop after a batch with a failure.
 
         Offline sites get their orders last, so that they never receive a release that has failed elsewhere.
         """
@@ -79,6 +79,8 @@ class SiteRollout:
             sites = list((await read_releases(self._store, remaining)).values())
             online = [site for site in sites if site.is_online]
             is_proven = any(outcome.state == "done" for outcome in outcomes.values())
+            if outcomes and not is_proven and not online:  # The first site went offline before it tested the release.
+                break
             batch = online[: batch_size if is_proven else 1] or sites
 
             await self._store.sites.write_release(release)
@@ -121,7 +123,10 @@ class SiteRollout:
 
     def _rollback(self, site: SiteRelease, order: ReleaseOrder) -> ReleaseOrder:
         if not order.undoes:
-            return self._new_order(order.previous, undoes=order.release)
+            previous = order.previous
+            if site.status and site.status.current == order.release:
+                previous = site.status.previous  # The center had to guess if the site was offline.
+            return self._new_order(previous, undoes=order.release)
         if site.state == "failed":
             return self._new_order(order.release, undoes=order.undoes)
         return order
@@ -148,7 +153,7 @@ class SiteRollout:
         await self._store.sites.write_orders(orders)
         watches = {name: _Watch(order) for name, order in orders.items()}
         outcomes: dict[str, SiteOutcome] = {}
-        outage_deadline = loop_time() + SILENCE_S
+        outage_deadline = loop_time() + PROGRESS_TIMEOUT_S
         while True:
             try:
                 sites = await read_releases(self._store, [name for name in orders if name not in outcomes])
@@ -157,7 +162,7 @@ class SiteRollout:
                     raise
                 sites = {}
             else:
-                outage_deadline = loop_time() + SILENCE_S
+                outage_deadline = loop_time() + PROGRESS_TIMEOUT_S
 
             for name, site in sites.items():
                 self._on_progress(site)
@@ -183,7 +188,7 @@ class _Watch:
 
     def __init__(self, order: ReleaseOrder) -> None:
         self._order = order
-        self._heard_at = loop_time()
+        self._last_progress_at = loop_time()
         self._has_started = False
 
     def outcome(self, site: SiteRelease) -> SiteOutcome | None:
@@ -199,14 +204,17 @@ class _Watch:
             case "offline" if not self._has_started:
                 return SiteOutcome(site.name, release, "pending")
             case "offline" | "pending":
-                if loop_time() < self._heard_at + SILENCE_S:
-                    return None
-                text = (
-                    f"the site has not reported any progress for {SILENCE_S:g} s; see `fogactors site show {site.name}`"
-                )
-                return SiteOutcome(site.name, release, "failed", text)
+                return self._outcome_if_stalled(site, f"see `fogactors site show {site.name}`")
+            case "downloading" if site.status and site.status.error:
+                return self._outcome_if_stalled(site, f"it keeps retrying after this error: {site.status.error}")
             case _:
-                self._heard_at = loop_time()
+                self._last_progress_at = loop_time()
                 # If the site goes offline after this point, the release may be the cause.
                 self._has_started |= site.state != "downloading"
                 return None
+
+    def _outcome_if_stalled(self, site: SiteRelease, detail: str) -> SiteOutcome | None:
+        if loop_time() < self._last_progress_at + PROGRESS_TIMEOUT_S:
+            return None
+        text = f"the site has not reported any progress for {PROGRESS_TIMEOUT_S:g} s; {detail}"
+        return SiteOutcome(site.name, self._order.release, "failed", text)

@@ -254,7 +254,7 @@ class Workers:
         shares: The capacity of each process.
         local: The largest task that waits only for its own process.
         reloads: If true, a process that fails to start waits for `reload` instead of stopping the command.
-        persists: If true, a process that fails to start is always restarted, and never stops the command.
+        always_restarts: If true, a process that fails to start is always restarted, and never stops the command.
 
     Attributes:
         instance: The ID that the heartbeats of all the processes share.
@@ -270,7 +270,7 @@ class Workers:
         local: Amount,
         *,
         reloads: bool = False,
-        persists: bool = False,
+        always_restarts: bool = False,
     ) -> None:
         self.instance = random_hex(4)
         self.last_exit: ErrorInfo | None = None
@@ -285,7 +285,7 @@ class Workers:
         self._states = [_ProcessState(index) for index in range(len(shares))]
         self._states[0].loaded = first.process
         self._allocator = Allocator(shares, local, self._send)
-        self._may_give_up = not persists
+        self._exits_on_failed_start = not always_restarts
         """Whether a process that fails to start stops the command. This is false once a process has been ready."""
         self._is_reloading = False
         self._has_reloaded = False
@@ -480,7 +480,7 @@ class Workers:
         if self._reloads:
             if state.index == 0:
                 print(f"fogactors: {exited}; waiting for a change", file=sys.stderr)
-        elif self._may_give_up and code in FATAL_CODES:
+        elif self._exits_on_failed_start and code in FATAL_CODES:
             self._stopping.request(code)
         else:
             raise exited
@@ -553,7 +553,7 @@ class Workers:
                         state.status = message
                         state.paused = message.paused
                         if message.is_ready:
-                            self._may_give_up = False
+                            self._exits_on_failed_start = False
                             state.error = None
                             state.starts = 0
                         self._changed.set()

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Final, Literal, cast
+from functools import cache
+from typing import Final, Literal, cast, get_args
 from urllib.parse import quote, unquote
 
 from msgspec import Raw, Struct, json
@@ -23,7 +24,6 @@ MAX_NAME_BYTES: Final = 200
 _BODY: Final = r"payload:(json|bytes|file):([0-9a-f]{32}):([0-9]{1,15}):([A-Za-z0-9%_.~-]{0,600})"
 _ENCODED: Final = re.compile(rb'"\\u0024%b"' % _BODY.encode())
 _DECODED: Final = re.compile(rf"\${_BODY}")
-_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _UNSAFE: Final = re.compile(r"[/\\:\x00-\x1f\x7f]")
 
 has_references: Final = cast("Callable[[Raw | bytes], object | None]", _ENCODED.search)
@@ -81,24 +81,32 @@ def total_size(raw: bytes) -> int:
 
 
 def iter_untrusted(raw: bytes) -> Iterator[Reference]:
-    """Yield each string that `Reference.parse` accepts, as a `File` parameter would when it decodes `raw`.
+    """Yield each occurrence of a reference, after checking that `raw` has no others in disguise.
+
+    A `File` parameter parses a decoded string, so it accepts spellings that the functions in this module do not find.
 
     Raises:
-        ValueError: `raw` is not JSON, or the other functions in this module would find different references in it.
+        ValueError: `raw` is not JSON, or has a string that starts like a reference but is not a correctly encoded one.
     """
     json.decode(raw, type=Raw)
-    if b"$" not in raw and b"\\u0024" not in raw:  # JSON has no other encoding of a dollar sign.
-        return
-    for match in _STRING.finditer(raw):
-        string = match[0]
-        reference = Reference.parse(json.decode(string))
-        if reference is None:
-            if has_references(string):
-                raise ValueError("a payload reference is part of another string")
-        elif _ENCODED.fullmatch(string):
-            yield reference
-        else:
+    for start in _any_spelling().finditer(raw):
+        match = _ENCODED.match(raw, start.start())
+        if match is None:
             raise ValueError("a string imitates a payload reference")
+        if raw.endswith(b"\\", 0, match.start()):
+            raise ValueError("a payload reference is part of another string")
+        yield _parsed(match)
+
+
+@cache
+def _any_spelling() -> re.Pattern[bytes]:
+    """Return a pattern for the start of a reference, in which any character may be a JSON escape sequence."""
+
+    def spelled(text: str) -> str:
+        return "".join(rf"(?:{re.escape(character)}|\\u(?i:{ord(character):04x}))" for character in text)
+
+    kinds = "|".join(spelled(f"{kind}:") for kind in get_args(Kind))
+    return re.compile(f'"{spelled("$payload:")}(?:{kinds})'.encode())
 
 
 def substitute(raw: Raw | bytes, replacement: Callable[[Reference], bytes]) -> bytes:
