@@ -244,6 +244,7 @@ def edit(
 
 @dlq.command()
 def purge(
+    context: typer.Context,
     ids: Ids = None,
     everything: AllOption = False,
     reason: ReasonFilter = None,
@@ -255,12 +256,15 @@ def purge(
     limit: Limit = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     dry_run: DryRun = False,
+    site: AtSite = None,
     json: Json = False,
 ) -> None:
     """Permanently remove dead letters from the dead-letter list.
 
     Their bodies remain in the stream until its retention period expires."""
     chosen = select("purge", ids, everything, reason, task, queue, older_than, newer_than, state=state, limit=limit)
+    if site:
+        run_main(lambda: run_at_site(context, site))
     settings = remote_settings()
     if dry_run:
         run_main(lambda: _dry_run(settings, chosen, "purged", json))

@@ -293,6 +293,8 @@ def _cells(view: _SiteView, now: datetime) -> dict[str, str]:
             problems.append("over its quota")
         if node.uplink.application_error:
             problems.append("application failed")
+        if node.uplink.release and node.uplink.release.stage == "failed":
+            problems.append("release failed")
     if report:
         version = report.version or version
         problems += dict.fromkeys(problem.code for problem in report.problems)

@@ -82,6 +82,8 @@ async def deploy(
                     release, selected, batch_size
                 )
     _report(outcomes, json)
+    if all(outcome.state == "pending" for outcome in outcomes):
+        print_stderr("no site has tested this release yet; `fogactors site list` will show the outcome")
     return EXIT_FAILED if any(outcome.state in ("failed", "skipped") for outcome in outcomes) else 0
 
 
@@ -153,7 +155,7 @@ def _report(outcomes: Sequence[SiteOutcome], json: bool) -> None:
                 print_line(line)
     if skipped := [outcome for outcome in outcomes if outcome.state == "skipped"]:
         names = listed(outcome.site for outcome in skipped)
-        print_stderr(f"unchanged, because {skipped[0].release} has not reached them: {names}")
+        print_stderr(f"left unchanged: {names}")
 
 
 def _describe(outcome: SiteOutcome) -> list[str]:

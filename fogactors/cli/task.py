@@ -37,9 +37,10 @@ from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.executor.inspection import Inspection
 from fogactors.tasks.history import WRITE_EVERY_S, records_of_task
 from fogactors.tasks.output import KEPT_CHARS
-from fogactors.tasks.requests import OFFLOADED
+from fogactors.tasks.requests import OFFLOADED, HeldTaskStatus
 from fogactors.util.text import printable
 from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskState
 
@@ -206,8 +207,26 @@ async def show_status(
     if id.endswith(FLOW) and status.state in ("running", "failed"):
         print_stderr(f"for its steps and their errors, run `fogactors flow show {id}`")
     elif status.state in ("failed", "worker_lost"):
-        print_stderr(f"for its traceback and arguments, run `fogactors dlq show {status.task_id}`")
+        command = f"fogactors dlq show {status.task_id}{_site_option(status.worker)}"
+        print_stderr(f"for its traceback and arguments, run `{command}`")
     return 0
+
+
+def _site_option(worker: str | None) -> str:
+    """Return the option that sends a command to a worker's edge site, or an empty string if it is not at one."""
+    node, _, process = (worker or "").rpartition("/")
+    return f" --site {node}" if node and process == "site" else ""
+
+
+async def _site_option_for(clients: Clients, task_id: str) -> str:
+    """Return the option that sends a command to the edge site that has received a task, if there is one."""
+    with suppress(StoreError, WireError):
+        store = await clients.open_store()
+        if result := await store.result(task_id):
+            return _site_option(result.worker)
+        if status := await store.statuses.get(task_id):
+            return _site_option(decode(status, HeldTaskStatus).worker)
+    return ""
 
 
 def _describe_status(status: TaskStatus) -> str:
@@ -339,7 +358,8 @@ async def logs(
             attempts = await reader.read_attempts()
             if not json:
                 _print_new(attempts, shown, follow)
-            if not follow or reader.is_finished or not reader.is_known:
+            site_option = await _site_option_for(clients, id)
+            if not follow or reader.is_finished or not reader.is_known or site_option:
                 break
             if reader.is_running:
                 await anyio.sleep(FOLLOW_S)
@@ -348,6 +368,9 @@ async def logs(
 
     if json:
         print_json(attempts)
+    if site_option:
+        print_stderr(f"the task was sent to an edge site; run `fogactors task logs {id}{site_option}`")
+        return EXIT_NOT_FOUND
     if not reader.is_known:
         print_stderr(f"task {id} is neither running nor in the history; see `fogactors task status {id}`")
         return EXIT_NOT_FOUND
@@ -428,6 +451,8 @@ async def stack(context: typer.Context, id: TaskId, site: AtSite = None, json: J
 
 
 async def _explain_missing_stack(clients: Clients, task_id: str) -> str:
+    if site_option := await _site_option_for(clients, task_id):
+        return f"the task was sent to an edge site; run `fogactors task stack {task_id}{site_option}`"
     with suppress(StoreError, WireError):
         store = await clients.open_store()
         if result := await store.result(task_id):

@@ -33,6 +33,7 @@ COMMANDS: Final = (
     ("dlq", "list"),
     ("dlq", "show"),
     ("dlq", "replay"),
+    ("dlq", "purge"),
 )
 """The commands that operators may run at a site. None of them has an option that imports code or writes a file."""
 MAX_RUNNING: Final = 4

@@ -79,7 +79,7 @@ async def _read_output(site: str, replies: _Replies, write: Callable[[CommandOut
         if reply is None and is_sent:
             raise BusUnavailable(f"site {site} is not responding; the command may have partially completed")
         if reply is None:
-            raise BusUnavailable(f"site {site} is not connected; `fogactors site show {site}` shows its last report")
+            raise BusUnavailable(f"site {site} is not connected; see `fogactors site show {site}`")
 
         with suppress(*BAD_VALUE):
             if reply.role == OUTPUT_ROLE:

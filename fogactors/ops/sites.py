@@ -103,7 +103,7 @@ def _problems(snapshot: SystemStatus) -> tuple[SiteProblem, ...]:
 
 def _application_failures(management: SiteManagement, uplink: Uplink) -> Iterator[SiteFailure]:
     for name, error in islice(management.failures().items(), MAX_APPLICATION_FAILURES):
-        traceback = (error.traceback or "")[-MAX_TRACEBACK:]
+        traceback = _last_frames(error.traceback or "")
         error_text = summary(error)
         yield SiteFailure(id="", name=name[:MAX_TEXT], at=uplink.clock.now(), error=error_text, traceback=traceback)
 
@@ -118,9 +118,18 @@ async def _failures(snapshot: SystemStatus, bus: Bus, uplink: Uplink) -> tuple[S
             with suppress(FogError):  # The stream may have dropped the dead letter.
                 dead_letter = await reader.read(entry)
                 if dead_letter.error and dead_letter.error.traceback:
-                    traceback = dead_letter.error.traceback[-MAX_TRACEBACK:]
+                    traceback = _last_frames(dead_letter.error.traceback)
             at = uplink.clock.now() - (snapshot.at - entry.last)
             name = entry.name or entry.queue or ""
             error = (entry.error or entry.reason)[:MAX_TEXT]
             failures.append(SiteFailure(id=entry.id, name=name, at=at, error=error, traceback=traceback))
     return tuple(failures)
+
+
+def _last_frames(traceback: str) -> str:
+    """Return the end of a traceback that fits in a report. If possible, it starts with a complete frame."""
+    if len(traceback) <= MAX_TRACEBACK:
+        return traceback
+    tail = traceback[-MAX_TRACEBACK:]
+    start = max(0, tail.find('\n  File "'))
+    return f"...{tail[start:]}"

@@ -112,6 +112,20 @@ async def test_operator_follows_a_task_and_replays_its_dead_letter(tmp_path):
         assert await at_site("task", "status", failed.id) == Mentions("succeeded")
 
 
+async def test_commands_at_the_center_point_to_the_site_that_has_the_task(tmp_path):
+    async with running_site(tmp_path) as (fleet, _):
+        async with Service("cams", url=fleet.center.amqp_url, store=fleet.center.amqp_url) as cams:
+            failed = await cams.task(name="inspect", on="north")(_inspect).submit()
+            await failed.outcome(WAIT_S)
+        for command in ("status", "logs", "stack"):
+            assert (await fleet.run("task", command, failed.id)).err == Mentions(f"{failed.id} --site north")
+
+        async def is_purged() -> bool:
+            return "purged 1" in (await fleet.run("dlq", "purge", "--all", "--yes", "--site", "north")).out
+
+        await eventually(is_purged, "the purge", WAIT_S)
+
+
 async def test_site_runs_only_diagnostic_commands_and_only_while_connected(tmp_path):
     async with running_site(tmp_path) as (fleet, site):
         output = []

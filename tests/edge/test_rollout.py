@@ -164,6 +164,19 @@ async def test_download_that_keeps_failing_stops_the_rollout():
     assert (outcome.state, outcome.error) == ("failed", Mentions("no space"))
 
 
+async def test_rollback_includes_a_site_at_which_a_later_release_has_failed():
+    async with running_sites() as sites:
+        await sites.deploy("v1")
+        await sites.rollout().deploy(ReleaseManifest(id="v2", files=()), ["a"], 1)
+        sites.failing = {"a"}
+        await sites.rollout().deploy(ReleaseManifest(id="v3", files=()), ["a"], 1)
+        sites.failing = set()
+        await sites.rollout().roll_back(["a"])
+        await sites.rollout().deploy(ReleaseManifest(id="v2", files=()), ["b"], 1)
+        await sites.rollout().roll_back(NAMES)
+        assert sites.current == dict.fromkeys(NAMES, "v1")
+
+
 async def test_repeated_rollback_changes_nothing():
     async with running_sites() as sites:
         await sites.deploy("v1")

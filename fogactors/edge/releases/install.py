@@ -124,6 +124,8 @@ async def _pip(directory: Path, arguments: Sequence[str]) -> None:
             output = finished.stdout.decode(errors="replace")
             errors = [line.removeprefix("ERROR: ") for line in output.splitlines() if line.startswith("ERROR: ")]
             reason = errors[0] if errors else f"it exited with code {finished.returncode}"
+            if "(constraint)" in output:
+                reason = "it needs another version of a library that fogactors has imported, which it cannot replace"
             raise InstallFailed(f"pip cannot install the release: {reason}", output[-MAX_OUTPUT:])
         return
     raise InstallFailed(f"pip did not finish within {PIP_S:g} s")

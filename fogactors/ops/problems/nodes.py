@@ -64,8 +64,8 @@ def check_site_applications(snapshot: SystemStatus) -> Iterator[Problem]:
             yield Problem(
                 "release_failed",
                 f"a release has failed at site {node.name}: {uplink.release.error}",
-                f"The site still runs {release_name(uplink.release.current)}. Deploy a fixed release, or "
-                f"roll back with `fogactors site rollback --site {node.name}`.",
+                f"The site still runs {release_name(uplink.release.current)}. Deploy that release or a fixed one, or "
+                f"undo a failed deployment with `fogactors site rollback --site {node.name}`.",
                 show,
             )
 

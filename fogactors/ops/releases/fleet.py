@@ -84,6 +84,8 @@ class SiteRelease:
             current = release_name(self.status.current)
         elif self.node is not None:
             current = "not accepted"
+        elif self.order is not None:
+            return f"unknown (desired: {release_name(self.order.release)})"
         else:
             current = "unknown"
         if self.order is None or self.state == "done":

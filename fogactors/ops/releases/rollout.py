@@ -103,11 +103,13 @@ class SiteRollout:
             raise ConfigError(f"no release has been deployed to {listed(names)}")
         latest = max((order for _, order in ordered), key=lambda order: order.created)
         undone = latest.undoes or latest.release
-        orders = {
-            site.name: self._rollback(site, order)
-            for site, order in ordered
-            if undone == (order.undoes or order.release)
-        }
+        orders: dict[str, ReleaseOrder] = {}
+        for site, order in ordered:
+            if undone == (order.undoes or order.release):
+                orders[site.name] = self._rollback(site, order)
+            elif site.status and site.status.current == undone and site.status.previous != order.undoes:
+                # A later deployment has failed at this site, so it still has the release before this one.
+                orders[site.name] = self._new_order(site.status.previous, undoes=undone)
         outcomes = await self._order(orders)
         return [outcomes.get(name) or SiteOutcome(name, undone, "skipped") for name in names]
 
