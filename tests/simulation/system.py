@@ -34,7 +34,7 @@ from fogactors.service.client.offload import open_delivery
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
 from fogactors.store.results import result_key
-from fogactors.store.sites import MAX_RATE, Enrollment
+from fogactors.store.sites import DEFAULT_MAX_RATE, Enrollment
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.cache import Cache
 from fogactors.tasks.payloads.index import STATE
@@ -126,7 +126,7 @@ class System:
         async with connect(self.settings(self.world.current), "enroll") as clients:
             await (await clients.open_bus()).declare(site_topology(SITE))
             grants = {"runs": ("cams",), "submits": ("shop", "cams"), "publishes": ("site.#",)}
-            max_rate = LOW_RATE if self.plan.seed % 2 else MAX_RATE
+            max_rate = LOW_RATE if self.plan.seed % 2 else DEFAULT_MAX_RATE
             await clients.store.sites.write(Enrollment(name=SITE, key="simulated", max_rate=max_rate, **grants))
 
     def local_cache(self, *_: object) -> Cache:
