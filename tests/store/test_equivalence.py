@@ -47,6 +47,7 @@ from fogactors.tasks.payloads.index import Holder, PayloadIndex, Shortage, Store
 from fogactors.tasks.payloads.references import Reference
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, SiteReport, TaskMessage, TaskResult
+from fogactors.wire.releases import ReleaseManifest, ReleaseOrder
 from tests.features.schedules.test_store import stored
 from tests.store.mirror import Mirror
 
@@ -160,6 +161,9 @@ limit_request = st.builds(
     queues=one(["q", "r"], ["r"]),
     slots=st.fixed_dictionaries({"q": small, "r": small}),
     due=one([], [CLAIMS, f"{READY}q", f"{READY}r", f"{DISMISSED}q"]),
+)
+release_order = st.builds(
+    ReleaseOrder, id=one("0" * 16), release=name, previous=name, created=one(AT), timeout_s=one(1)
 )
 heartbeat = st.builds(Heartbeat, node=name, role=one("role"), at=date)
 dead_letter = st.builds(
@@ -330,6 +334,10 @@ FEATURES = [
         call("sites.remove", name),
         call("sites.read"),
         call("sites.names"),
+        call("sites.write_orders", st.dictionaries(name, release_order, min_size=1)),
+        call("sites.orders"),
+        call("sites.write_release", st.builds(ReleaseManifest, id=name, files=one(()))),
+        call("sites.release", name),
         call("write_heartbeat", heartbeat, seconds | one(0)),
         call("heartbeats"),
         call("nodes.write_report", name, st.builds(SiteReport, version=name)),

@@ -161,8 +161,11 @@ ALLOWED = {
     "fog:sites": {
         f"{READERS} site-gateway": "hgetall",
         "site-gateway": "hsetnx publish subscribe",
+        "operator": "publish",
         "operator metrics-sink": "hkeys",
     },
+    "fog:sites:orders": {"operator site-gateway": "hgetall", "operator": "hset"},
+    "fog:sites:release:a": {"operator site-gateway": "get", "operator": "del set", "dlq-reaper": "pttl"},
     "fog:sites:subscriptions": {"event-subscriber": "sadd smembers", "site-gateway": "smembers"},
     "fog:beat:a:b": {PROCESSES: "del get mget set", "task-submitter": "mget"},
     "fog:beats": {PROCESSES: "sadd smembers srem", "task-submitter": "smembers"},
