@@ -37,7 +37,7 @@ BACKUP_FILE: Final = "state.backup.json"
 _ORDER_ID: Final = re.compile(r"[0-9a-f]{16}")
 
 
-class Installation(Struct, frozen=True):
+class InstalledRelease(Struct, frozen=True):
     """An installed release. `directory` is the ID of the order that has installed it."""
 
     release: ReleaseManifest
@@ -54,8 +54,8 @@ class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
         starting_order, attempts: The ID of the order that was started last, and the number of times it was started.
     """
 
-    current: Installation | None = None
-    previous: Installation | None = None
+    current: InstalledRelease | None = None
+    previous: InstalledRelease | None = None
     order: str = ""
     failed_release: str = ""
     error: ErrorInfo | None = None
@@ -63,7 +63,7 @@ class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempts: int = 0
 
     @property
-    def installations(self) -> list[Installation]:
+    def installations(self) -> list[InstalledRelease]:
         return [installation for installation in (self.current, self.previous) if installation]
 
 
@@ -91,7 +91,7 @@ class ReleaseFolder:
     def current_directory(self) -> str:
         return self.directory_of(self.state.current)
 
-    def directory_of(self, installation: Installation | None) -> str:
+    def directory_of(self, installation: InstalledRelease | None) -> str:
         """Return the path of an installation, or an empty string for the original code."""
         return str(self.root / installation.directory) if installation else ""
 

@@ -22,7 +22,7 @@ from fogactors.core import Backoff
 from fogactors.edge.application import SiteApplication, UnhealthyRelease
 from fogactors.edge.blobs import HashMismatch
 from fogactors.edge.protocol import ReleaseFileRequest, Update
-from fogactors.edge.releases.folder import FolderState, Installation, ReleaseFolder, files_in
+from fogactors.edge.releases.folder import FolderState, InstalledRelease, ReleaseFolder, files_in
 from fogactors.edge.releases.install import InstallFailed, install, is_intact, require_space, version_problem
 from fogactors.edge.uplink import Uplink
 from fogactors.errors import FogError, MessageTooLarge, PayloadLost, StoreFull
@@ -136,7 +136,7 @@ class Updater:
         await self._application.switch(folder.directory_of(installation), order.timeout_s, commit)
         log_event(ReleaseProgress(release_name(order.release), "done"))
 
-    async def _needs_repair(self, installation: Installation | None) -> bool:
+    async def _needs_repair(self, installation: InstalledRelease | None) -> bool:
         if installation is None:
             return False
         directory = files_in(self._folder.root / installation.directory)
@@ -145,7 +145,7 @@ class Updater:
                 return True
         return bool(self._application.failures())
 
-    async def _prepare(self, update: Update) -> Installation | None:
+    async def _prepare(self, update: Update) -> InstalledRelease | None:
         """Return the installation of an order's release, after downloading and installing it if necessary."""
         order = update.order
         release = update.release
@@ -164,7 +164,7 @@ class Updater:
         await self._collect_files(release, files_in(directory))
         self._report(update, "installing")
         await install(release, directory)
-        return Installation(release, order.id)
+        return InstalledRelease(release, order.id)
 
     async def _collect_files(self, release: ReleaseManifest, directory: Path) -> None:
         """Collect a release's files in a directory, and verify each one. Download only the missing files."""
@@ -254,7 +254,7 @@ class Updater:
         return replace(status, stage="failed", error=summary(state.error))
 
 
-def _id_of(installation: Installation | None) -> str:
+def _id_of(installation: InstalledRelease | None) -> str:
     return installation.release.id if installation else ""
 
 
