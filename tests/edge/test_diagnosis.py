@@ -134,7 +134,6 @@ async def test_site_runs_only_diagnostic_commands_and_only_while_connected(tmp_p
         assert output[-1].stderr == Mentions("does not run this command")
         assert (await fleet.run("status", "--site", "nort")).err == Mentions("did you mean north?")
         await site.process.stop()
-        await anyio.sleep(2)  # The gateway checks for offline sites once per second.
         offline = await fleet.start("status", "--site", "north").wait(WAIT_S)
         assert (offline.code, offline.err) == (3, Mentions("site north"))
 

@@ -61,7 +61,7 @@ async def test_throttle_admits_requests_in_order():
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("debt_s", "size"), [(MAX_DELAY_S + 1, 1), (1, MAX_DELAYED_BYTES + 1)])
-async def test_throttle_rejects_what_it_cannot_delay(debt_s, size):
+async def test_throttle_rejects_a_request_that_exceeds_the_delay_or_size_limit(debt_s, size):
     throttle = Throttle()
     throttle.charge(BURST_S + debt_s)
     with raises(FogError, "exceeded its quota"):

@@ -265,7 +265,7 @@ async def test_release_cannot_rename_the_service_of_a_broken_site(tmp_path):
 
 
 @pytest.mark.slow
-async def test_release_repairs_a_site_whose_import_hangs(tmp_path):
+async def test_release_can_be_deployed_while_the_import_hangs(tmp_path):
     async with one_site(tmp_path) as (fleet, site, _):
         await site.process.stop()
         site.write_code(application("1.1", prelude="import time; time.sleep(3600)"))
@@ -326,7 +326,6 @@ async def test_full_disk_during_an_update_leaves_the_old_release_running(tmp_pat
         release = fleet.release("2.0", "model " + token_hex(1 << 19))
         deployment = fleet.start(*release, "--all")
         await site.process.line(f'"stage":"{stage}"', WAIT_S)
-        await anyio.sleep(0.3)
         await anyio.run_process(["dd", "if=/dev/zero", f"of={filler}", "bs=4k"], check=False)
         assert (await deployment.wait(WAIT_S)).code == 1
 

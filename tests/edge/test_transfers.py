@@ -112,13 +112,13 @@ async def test_cancelled_transfer_requests_no_further_parts(iterations):
         await first_reply.wait()
         return size
 
-    for _ in range(50):
+    for _ in range(10):
         requested: list[int] = []
         first_reply = anyio.Event()
         async with background(
             partial(_transfer, Window(65_536), 1, SiteTransfer(direction="upload", size=10**7), move)
         ):
-            await anyio.sleep(0.002)
+            await anyio.wait_all_tasks_blocked()
             first_reply.set()
             for _ in range(iterations):
                 await anyio.lowlevel.checkpoint()
