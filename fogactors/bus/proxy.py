@@ -26,7 +26,7 @@ class Proxy:
     """An HTTP or SOCKS proxy.
 
     Attributes:
-        url: The proxy's URL, which may contain a password. It is empty if the configured one is invalid.
+        url: The proxy's URL, which may contain a password. It is empty if the configured URL is invalid.
         exceptions: The value of `NO_PROXY`.
     """
 
@@ -62,7 +62,7 @@ class Proxy:
         """Return a socket that is connected to a host through the proxy. The caller must apply a timeout.
 
         Raises:
-            AccessRefused: The proxy's URL is invalid, or the proxy has rejected the login.
+            AccessRefused: The proxy's URL is invalid, or the proxy has rejected the credentials.
             BusUnavailable: The proxy is unavailable, or has not established the connection.
         """
         if not self.url:  # This is not an error at startup, because `NO_PROXY` may exclude every host.
@@ -94,7 +94,7 @@ def _normalized(url: str) -> str:
         return ""
     if parts.scheme not in _DEFAULT_PORTS or not parts.hostname or not unquote(url).isascii():
         return ""
-    if url.count("@") != parts.netloc.count("@"):  # A part of the password has been mistaken for the host.
+    if url.count("@") != parts.netloc.count("@"):  # Part of the password has been parsed as the host.
         return ""
     if port is None:
         return parts._replace(netloc=f"{parts.netloc}:{_DEFAULT_PORTS[parts.scheme]}").geturl()

@@ -213,13 +213,13 @@ async def show_status(
 
 
 def _site_option(worker: str | None) -> str:
-    """Return the option that sends a command to a worker's edge site, or an empty string if it is not at one."""
+    """Return the option that sends a command to a worker's edge site, or an empty string for other workers."""
     node, _, process = (worker or "").rpartition("/")
     return f" --site {node}" if node and process == "site" else ""
 
 
 async def _site_option_for(clients: Clients, task_id: str) -> str:
-    """Return the option that sends a command to the edge site that has received a task, if there is one."""
+    """Return the option that sends a command to the edge site that has received a task, or an empty string."""
     with suppress(StoreError, WireError):
         store = await clients.open_store()
         if result := await store.result(task_id):

@@ -252,8 +252,8 @@ class SiteApplication:
             commit: A function that makes the release the current one. If it fails, the processes are rolled back.
 
         Raises:
-            UnhealthyRelease: The release has failed, and the previous one has been restarted. If that one was not
-                running, a release in which only a resource or a job fails is committed anyway.
+            UnhealthyRelease: The release has failed, and the previous one has been restarted. If the previous release
+                was not running and only a resource or a job fails, the new release is committed before this is raised.
         """
         request = ImportRequest(directory)
         self._retry.cancel()  # A hanging import must not delay the release that fixes it.
@@ -293,7 +293,7 @@ class SiteApplication:
                 raise UnhealthyRelease(replace(partial_failure.error, type="", message=text))
 
     async def _check_child_resources(self, request: ImportRequest, timeout_s: float) -> None:
-        """Raise `UnhealthyRelease` if a child process cannot open a resource, unless that is already the case."""
+        """Raise `UnhealthyRelease` if a child process cannot open a resource, unless the error predates the release."""
 
         async def check(request: ImportRequest) -> UnhealthyRelease | None:
             try:

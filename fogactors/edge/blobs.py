@@ -19,7 +19,7 @@ from fogactors.wire.operations import Blob
 
 
 class HashMismatch(PayloadLost):
-    """A complete blob does not match its hash, and has been deleted."""
+    """An error raised when a complete blob does not match its hash. The blob has been deleted."""
 
 
 def received(blob: Blob, peer: str) -> Path | None:

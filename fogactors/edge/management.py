@@ -64,7 +64,7 @@ class SiteManagement:
 
     @property
     def knows_services(self) -> bool:
-        """Whether the local services are known, which requires one successful import of the application."""
+        """Return whether the local services are known, which requires one successful import of the application."""
         return self._application is None or self._application.knows_services
 
     @property

@@ -127,7 +127,7 @@ async def _failures(snapshot: SystemStatus, bus: Bus, uplink: Uplink) -> tuple[S
 
 
 def _last_frames(traceback: str) -> str:
-    """Return the end of a traceback that fits in a report. If possible, it starts with a complete frame."""
+    """Return the end of a traceback that fits in a report, starting at a frame boundary if possible."""
     if len(traceback) <= MAX_TRACEBACK:
         return traceback
     tail = traceback[-MAX_TRACEBACK:]

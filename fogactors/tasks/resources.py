@@ -126,7 +126,7 @@ class Resource(Generic[T]):
 
     @property
     def is_starting(self) -> bool:
-        """Whether a worker is still trying to open the resource for the first time."""
+        """Return whether a worker is still trying to open the resource for the first time."""
         return bool(self._first_open)
 
     async def wait_until_started(self) -> None:

@@ -52,9 +52,12 @@ MAX_BODY_BYTES: Final = 64 << 20
 REFERENCE_BYTES: Final = 16 * 1024
 """The minimum size that a payload counts toward `MAX_BODY_BYTES`. This limits the number of files to read."""
 FILE_BYTES: Final = 4096
-"""The size that a file counts toward `MAX_BODY_BYTES`."""
+"""The number of bytes that each file counts toward `MAX_BODY_BYTES`, regardless of its size."""
 SCAN_BYTES_PER_S: Final = 32 << 20
-"""The rate at which a site's payloads are checked, unless its upload quota is higher. Messages can reuse a payload."""
+"""The rate limit for checking a site's payloads, unless its upload quota is higher.
+
+The checks need a separate limit because messages can reuse a payload.
+"""
 MAX_DEPTH: Final = 16
 PAYLOAD_RETRY_S: Final = 5.0
 MAX_OFFERED: Final = 10_000
@@ -250,7 +253,7 @@ class SitePeer:
         Raises:
             MessageTooLarge: The message would be too large with its values inlined, or has too many files.
             WireError: A payload or a reference is invalid.
-            FogError: The site must send the message again later.
+            FogError: The site must retry the message later.
         """
         if has_references(body):
             self._scans.require_credit()

@@ -63,7 +63,7 @@ class Throttle:
             self._delayed_bytes -= size
 
     def require_credit(self) -> None:
-        """Raise `FogError` if the quota is used up. Use this instead of `admit` where waiting is not possible."""
+        """Raise `FogError` if the quota is exhausted. Use this instead of `admit` if the caller cannot wait."""
         now = loop_time()
         if self._paid_until - BURST_S > now:
             self.throttled_at = now

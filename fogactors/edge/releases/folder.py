@@ -3,7 +3,7 @@
 | Name | Content |
 |---|---|
 | `state.json` | The `FolderState`. Replacing this file is the only step that changes the current release. |
-| `state.backup.json` | A copy, which is used if that file is damaged |
+| `state.backup.json` | A copy of `state.json`, which is used if the original is damaged |
 | `lock` | An empty file that the running site has locked |
 | `<order>/files` | The verified wheels and data files of the release that an order has installed |
 | `<order>/env` | A virtual environment with its packages, which can also import the site's own packages |
@@ -51,7 +51,7 @@ class FolderState(Struct, frozen=True, kw_only=True, omit_defaults=True):
         current, previous: The running release and the one before it, or `None` for the original code.
         order: The ID of the last order that has finished.
         failed_release, error: The release and the error of that order, if it has failed.
-        starting_order, attempts: The ID of the order that was started last, and the number of times it was started.
+        starting_order, attempts: The ID of the most recently started order, and the number of attempts to start it.
     """
 
     current: InstalledRelease | None = None

@@ -200,7 +200,7 @@ class Updater:
             except HashMismatch:
                 if has_mismatched:
                     raise InstallFailed(f"the center's copy of {file.name} is damaged") from None
-                has_mismatched = True  # A power failure may have damaged the parts that the site had.
+                has_mismatched = True  # A power failure may have damaged the previously downloaded parts.
             except FogError as error:
                 self.status = replace(self.status, error=summary(error_info(error)))
             if self._uplink.is_connected:

@@ -56,7 +56,7 @@ def check_sites(release: ReleaseManifest, sites: Sequence[SiteRelease]) -> None:
 
 
 class SiteRollout:
-    """One run of `fogactors site deploy` or `fogactors site rollback`.
+    """Execute one run of `fogactors site deploy` or `fogactors site rollback`.
 
     Args:
         store: The central store, with an operator's permissions.
@@ -70,7 +70,7 @@ class SiteRollout:
         self._on_progress = on_progress
 
     async def deploy(self, release: ReleaseManifest, names: Sequence[str], batch_size: int) -> list[SiteOutcome]:
-        """Update one site, and then the others in batches. Stop after a batch with a failure.
+        """Update one site, and then the others in batches. Stop after a batch in which a site fails.
 
         Offline sites get their orders last, so that they never receive a release that has failed elsewhere.
         """
@@ -108,7 +108,7 @@ class SiteRollout:
             if undone == (order.undoes or order.release):
                 orders[site.name] = self._rollback(site, order)
             elif site.status and site.status.current == undone and site.status.previous != order.undoes:
-                # A later deployment has failed at this site, so it still has the release before this one.
+                # A later deployment has failed at this site, so its previous release is still the rollback target.
                 orders[site.name] = self._new_order(site.status.previous, undoes=undone)
         outcomes = await self._order(orders)
         return [outcomes.get(name) or SiteOutcome(name, undone, "skipped") for name in names]
@@ -127,7 +127,7 @@ class SiteRollout:
         if not order.undoes:
             previous = order.previous
             if site.status and site.status.current == order.release:
-                previous = site.status.previous  # The center had to guess if the site was offline.
+                previous = site.status.previous  # For an offline site, the order's value was only a guess.
             return self._new_order(previous, undoes=order.release)
         if site.state == "failed":
             return self._new_order(order.release, undoes=order.undoes)

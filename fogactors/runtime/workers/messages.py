@@ -69,7 +69,7 @@ class WorkerStatus(Struct, frozen=True, tag=True):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the process is ready, and has opened all of its resources."""
+        """Return whether the process is ready and has opened all of its resources."""
         return self.is_ready and not any(name.startswith(RESOURCE) for name in self.failures)
 
 

@@ -286,7 +286,7 @@ class Workers:
         self._states[0].loaded = first.process
         self._allocator = Allocator(shares, local, self._send)
         self._exits_on_failed_start = not always_restarts
-        """Whether a process that fails to start stops the command. This is false once a process has been ready."""
+        """Indicate whether a failed process start stops the command. This is false once a process has been ready."""
         self._is_reloading = False
         self._has_reloaded = False
         self._changed = anyio.Event()
@@ -352,7 +352,7 @@ class Workers:
 
     @property
     def is_responsive(self) -> bool:
-        """Whether every process has started, even without some resources, and has a running event loop."""
+        """Return whether every process has started, even without some resources, and has a running event loop."""
         blocked_s = self._settings.heartbeat.loop_blocked_s
         return all(state.status.is_ready and state.unresponsive_s < blocked_s for state in self._states)
 

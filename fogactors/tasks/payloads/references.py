@@ -81,12 +81,12 @@ def total_size(raw: bytes) -> int:
 
 
 def iter_untrusted(raw: bytes) -> Iterator[Reference]:
-    """Yield each occurrence of a reference, after checking that `raw` has no others in disguise.
+    """Yield each occurrence of a reference, after checking that `raw` has no alternatively encoded ones.
 
-    A `File` parameter parses a decoded string, so it accepts spellings that the functions in this module do not find.
+    A `File` parameter parses a decoded string, so it accepts encodings that the functions in this module do not find.
 
     Raises:
-        ValueError: `raw` is not JSON, or has a string that starts like a reference but is not a correctly encoded one.
+        ValueError: `raw` is not JSON, or a string has the prefix of a reference but is not a correctly encoded one.
     """
     json.decode(raw, type=Raw)
     for start in _any_spelling().finditer(raw):
