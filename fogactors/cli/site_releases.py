@@ -62,7 +62,7 @@ async def deploy(
 ) -> int:
     """Install a release at edge sites, in batches, and stop if it fails at any of them.
 
-    Those sites keep their current release, and the command exits 1. Offline sites update when they reconnect."""
+    Those sites return to any working code, and the command exits 1. Offline sites update when they reconnect."""
     settings = remote_settings()
     bundle = await anyio.to_thread.run_sync(build_release, wheels, files or ())
     release = bundle.manifest

@@ -24,7 +24,7 @@ from fogactors.wire.releases import ReleaseManifest, ReleaseOrder, release_name
 
 POLL_S: Final = 0.5
 PROGRESS_TIMEOUT_S: Final = 90.0
-"""The time in seconds that a site may take to confirm its order, or may be offline while it starts a release."""
+"""The time in seconds for which a site may ignore its order, fail to download, or be offline while it starts."""
 TRACEBACK_S: Final = 10.0
 """The time in seconds to wait for the report that has the traceback of a failure."""
 
@@ -56,7 +56,7 @@ def check_sites(release: ReleaseManifest, sites: Sequence[SiteRelease]) -> None:
 
 
 class SiteRollout:
-    """Execute one run of `fogactors site deploy` or `fogactors site rollback`.
+    """The coordinator of a `fogactors site deploy` or `fogactors site rollback` command.
 
     Args:
         store: The central store, with an operator's permissions.

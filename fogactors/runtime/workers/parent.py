@@ -286,7 +286,7 @@ class Workers:
         self._states[0].loaded = first.process
         self._allocator = Allocator(shares, local, self._send)
         self._exits_on_failed_start = not always_restarts
-        """Indicate whether a failed process start stops the command. This is false once a process has been ready."""
+        """A flag that makes a failed process start stop the command. It is cleared once a process has been ready."""
         self._is_reloading = False
         self._has_reloaded = False
         self._changed = anyio.Event()
