@@ -291,7 +291,7 @@ class _OutputReader:
                 record.generation,
                 record.attempt,
                 record.started,
-                record.state,
+                record.reported_state,
                 record.worker,
                 self._redactor.scrubbed(record.name, record.args, record.output),
                 record.written,

@@ -124,6 +124,11 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
     return dead_letter
 
 
+def is_discarded(dead_letter: DeadLetter, task: TaskMessage | None) -> bool:
+    """Return whether a dead letter must not be kept, because its task was expected to expire."""
+    return task is not None and task.discard_expired and dead_letter.reason == "expired"
+
+
 def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskResult | None:
     """Return the task result that corresponds to a dead letter, or `None` if the message was not a task."""
     if dead_letter.task_id is None:
@@ -133,6 +138,7 @@ def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskR
         name=dead_letter.name or "",
         state=_FINAL_STATE.get(dead_letter.reason, "failed"),
         generation=dead_letter.generation,
+        code="discarded" if is_discarded(dead_letter, task) else None,
         error=dead_letter.error,
         attempts=dead_letter.attempts,
         worker=dead_letter.worker,

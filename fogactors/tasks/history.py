@@ -25,7 +25,7 @@ from fogactors.util.ranges import Count as Positive
 from fogactors.util.ranges import Delay
 from fogactors.wire.binary import with_sizes
 from fogactors.wire.calls import BAD_VALUE
-from fogactors.wire.messages import UTC, Count, ErrorInfo, TaskMessage, TaskState, Text
+from fogactors.wire.messages import UTC, Count, ErrorInfo, TaskMessage, TaskResult, TaskState, Text
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0
@@ -36,7 +36,8 @@ CHUNK_RECORDS: Final = 1000
 UNWRITTEN_BYTES: Final = 8 << 20
 """The maximum number of bytes to buffer while the store is unavailable. The oldest records are dropped first."""
 
-State = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskState]
+SavedState = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskState]
+State = Literal[SavedState, "discarded"]
 
 
 class HistoryConfig(Struct, frozen=True, kw_only=True):
@@ -66,6 +67,7 @@ class Record(Struct, array_like=True, gc=False):
         note: Where a task with `offload=True` runs, and why.
         writer: A number that distinguishes the writer from other processes with the same `worker`, or 0 if unknown.
         is_redelivered: Whether the broker counted an earlier delivery as failed, such as after a crash.
+        is_discarded: Whether an expired task was discarded. Version 0.3 could not decode a separate state.
     """
 
     id: Text
@@ -79,7 +81,7 @@ class Record(Struct, array_like=True, gc=False):
     parent: Text | None
     traceparent: Text | None
     worker: Text
-    state: State
+    state: SavedState
     at: UTC
     started: UTC | None
     value: bytes
@@ -89,10 +91,21 @@ class Record(Struct, array_like=True, gc=False):
     note: str = ""
     writer: Count = 0
     is_redelivered: bool = False
+    is_discarded: bool = False
+
+    @property
+    def reported_state(self) -> State:
+        """The state to show to users."""
+        return "discarded" if self.is_discarded else self.state
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[Record]).decode
+
+
+def state_of(result: TaskResult) -> State:
+    """Return the state to record for a result. A discarded task has a separate state, because it has not failed."""
+    return "discarded" if result.code == "discarded" else result.state
 
 
 def records_of(chunk: bytes) -> list[Record]:
@@ -162,7 +175,7 @@ class HistoryWriter:
             parent=task.causation_id,
             traceparent=task.traceparent,
             worker=worker,
-            state=state,
+            state="expired" if state == "discarded" else state,
             at=at,
             started=started,
             value=result[:JSON_BYTES],
@@ -170,6 +183,7 @@ class HistoryWriter:
             note=note,
             writer=self._writer,
             is_redelivered=is_redelivered,
+            is_discarded=state == "discarded",
         )
         if output is not None:
             record.output, record.written = output.read()

@@ -115,6 +115,7 @@ class _CommonOptions(TypedDict, total=False):
     time_limit: Duration | None
     retry: RetryPolicy | int | None
     deadline_s: Duration | None
+    discard_expired: bool
     unique: Literal["args"] | None
     unique_s: Duration | None
     unique_until: UniqueUntil | None
@@ -162,6 +163,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     time_limit: float | None = None
     retry: RetryPolicy = RetryPolicy()
     deadline_s: float | None = None
+    discard_expired: bool = False
     delay_s: float | None = None
     not_before: datetime | None = None
     id: str | None = None
@@ -173,8 +175,10 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     offload: bool = False
 
     def __post_init__(self) -> None:
-        if self.offload not in (True, False, None):
-            raise TaskDefinitionError(f"offload must be True or False, not {self.offload!r}")
+        for field in ("discard_expired", "offload"):
+            value = getattr(self, field)
+            if value not in (True, False, None):
+                raise TaskDefinitionError(f"{field} must be True or False, not {value!r}")
         if self.priority not in PRIORITIES:
             raise TaskDefinitionError(f"priority must be one of {', '.join(PRIORITIES)}, not {self.priority!r}")
         if self.on is not None:
@@ -247,6 +251,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             "max_attempts": self.retry.attempts,
             "time_limit": self.time_limit,
             "result_ttl": self.result_ttl,
+            "discard_expired": bool(self.discard_expired),
             "offload": bool(self.offload) and self.on is None,
         }
 
@@ -524,6 +529,7 @@ class TaskDef(Generic[P, R]):
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt.
             deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
                 the task expires without running. The deadline includes the delay, so it must be longer than the delay.
+            discard_expired: Whether a task that misses its deadline is discarded instead of becoming a dead letter.
             delay_s: The number of seconds between submission and the start of the task, up to one year. The task may
                 start up to one second early.
             not_before: The start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
@@ -1002,6 +1008,9 @@ class TaskDecorator:
                 task is not retried.
             deadline_s: The number of seconds after submission within which the task must start. Otherwise, it expires
                 without running. By default, there is no deadline.
+            discard_expired: Whether expiry is expected, as it is for the frames of a camera. An expired task is then
+                counted and discarded with its files, instead of becoming a dead letter. Its handle still raises
+                `TaskExpired`.
             at_once: The maximum number of concurrent attempts across all workers. Unlimited by default.
             rate: The maximum rate at which attempts start across all workers, such as `10/s`, `5/min`, `300/15min` or
                 `2/d`. The starts are evenly spaced. Unlimited by default.

@@ -84,6 +84,7 @@ if TYPE_CHECKING:
         "flow_cancelled",  # The step was cancelled along with its flow.
         "flow_failed",  # The step did not start, because its flow had failed.
         "replaced",  # The task did not start, because its `keep_latest` option replaced it with a newer task.
+        "discarded",  # The task expired, and has no dead letter.
     ]
     """The kind of a result that needs special handling. Programs match this code, and never the note."""
 else:
@@ -142,6 +143,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         wait_s: The delay in seconds from publishing to the earliest start time. Consumers use it if they cannot read
             the store's clock.
         deadline: The latest start time, according to the store's clock.
+        discard_expired: Whether the task is discarded instead of dead-lettered if it misses its deadline.
         clock_offset: The offset that the clock of `fogactors up` had when `not_before` and `deadline` were set. It lets
             a delay or a deadline keep its length if that clock is stepped. See `fogactors.util.timeline`.
         due: The due time, if a schedule submitted the task.
@@ -214,6 +216,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     result_channel: Text | None = None
     long_time_limit: Seconds | None = None
     offload_ticket: Text | None = None
+    discard_expired: bool = False
 
     @property
     def may_be_duplicate(self) -> bool:

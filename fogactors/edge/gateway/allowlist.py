@@ -25,7 +25,7 @@ ALLOWED: Final[Mapping[type[Struct], frozenset[str]]] = {
             *("priority", "level", "tier", "max_attempts", "result_ttl", "offload"),
             *("cpu", "memory_mb", "time_limit"),  # The executor caps these; see `limit_to_definition`.
             *("attempt", "hops", "generation"),
-            *("created", "not_before", "wait_s", "deadline", "due"),
+            *("created", "not_before", "wait_s", "deadline", "discard_expired", "due"),
             *("idempotency_key", "unique_s", "unique_until"),
             *("after", "parameter", "is_optional", "causation_id"),
             *_TRACING,

@@ -46,7 +46,7 @@ COARSE_S: Final = 240
 SETTLE_S: Final = 30.0
 """Seconds to allow for a state change to appear in the history and in the broker's statistics."""
 
-FINAL_STATES: Final[tuple[str, ...]] = get_args(TaskState)
+FINAL_STATES: Final[tuple[str, ...]] = (*get_args(TaskState), "discarded")
 FAILURES: Final = ("failed", "expired", "worker_lost")
 STATES: Final[tuple[str, ...]] = ("scheduled", *get_args(State), "unknown")
 
@@ -319,7 +319,7 @@ class Index:
             record.id,
             record.generation,
             record.attempt,
-            record.state,
+            record.reported_state,
             record.at.timestamp(),
             _timestamp(record.started),
             _wait_s(record),
@@ -352,7 +352,7 @@ class Index:
             record.generation,
             _rank(record.state),
             at,
-            record.state,
+            record.reported_state,
             record.attempt,
             record.worker,
             _timestamp(record.due),

@@ -63,6 +63,7 @@ class ScheduledTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     time_limit: float | None = None
     result_ttl: float | None = None
     deadline_s: float | None = None
+    discard_expired: bool = False
     offload: bool = False
 
 

@@ -384,6 +384,7 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
             time_limit=task.time_limit,
             deadline_s=task.deadline_s,
             result_ttl=task.result_ttl,
+            discard_expired=task.discard_expired,
             offload=task.offload,
         )
         return handle.id

@@ -64,6 +64,7 @@ from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     from_delivery,
+    is_discarded,
     publish_dead_letter,
     result_of,
     try_decode_task,
@@ -74,7 +75,7 @@ from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DeliveryLimitReached, DuplicateResult
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, RECYCLE_DELAY_S, start_of
 from fogactors.tasks.executor.settle import announce, dead_lettered
-from fogactors.tasks.history import HistoryConfig, HistoryWriter
+from fogactors.tasks.history import HistoryConfig, HistoryWriter, state_of
 from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.reaper import PayloadReaper
@@ -253,7 +254,10 @@ class DLQReaper(ConsumerActor):
             if result is not None and task is not None:
                 await self._finish(result, task.reply_to)
                 if self._history is not None:
-                    self._history.add(task, dead_letter.origin, result.state, result.finished, error=result.error)
+                    self._history.add(task, dead_letter.origin, state_of(result), result.finished, error=result.error)
+            if is_discarded(dead_letter, task):
+                await delivery.ack()
+                return
             held.finished = True
         if not held.stored:
             await self._store_dead_letter(dead_letter)

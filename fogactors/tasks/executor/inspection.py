@@ -225,6 +225,7 @@ class Signature(Struct, frozen=True, kw_only=True):
     time_limit: Seconds | None
     deadline_s: Seconds | None
     result_ttl: Seconds | None = None
+    discard_expired: bool = False
     offload: bool = False
 
 

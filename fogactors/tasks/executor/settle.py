@@ -13,6 +13,8 @@ then run twice, but it is never lost, and only one result is recorded.
 | `Duplicate`, `Moved`, `Recorded` | Acknowledge |
 | Any other | Publish a copy, acknowledge |
 
+A task with `discard_expired` is not published to `dlx` if it has expired.
+
 A feature may store a delayed task itself instead of using a delay queue (see `ExecutorHooks.defer`).
 """
 
@@ -28,7 +30,7 @@ from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_p
 from fogactors.bus.consuming import retry_publish
 from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
 from fogactors.store import Recorded as RecordReply
-from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
+from fogactors.tasks.deadletter import from_task, is_discarded, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
     MessageDeadLettered,
@@ -64,7 +66,7 @@ from fogactors.tasks.executor.outcomes import (
 from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.preparation import check_deadline
 from fogactors.tasks.executor.submissions import without_rerun
-from fogactors.tasks.history import State
+from fogactors.tasks.history import State, state_of
 from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
@@ -283,8 +285,9 @@ class Settler:
             dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
         if held.task.binary:  # The console reads the paths of the binary values from the dead letter.
             dead_letter.body = amend(dead_letter.body, {"binary": held.task.binary}, dead_letter.content_type)
-        await self._dead_letter(dead_letter)
-        await _report(held, outcome.error, outcome.reason, is_final=True)
+        if not is_discarded(dead_letter, held.task):
+            await self._dead_letter(dead_letter)
+            await _report(held, outcome.error, outcome.reason, is_final=True)
 
         result = result_of(dead_letter, held.task)
         if result is not None:
@@ -448,7 +451,7 @@ class Settler:
             self._history.add(
                 task,
                 held.delivery.queue,
-                result.state,
+                state_of(result),
                 result.finished,
                 held.started,
                 result.value,

@@ -279,6 +279,17 @@ async def abandoned(system, **fields):
     return letter
 
 
+async def test_discarded_task_that_expires_in_the_broker_is_not_stored():
+    async with reaper_alone() as system:
+        task = TaskMessage(id="a-1", name="t", created=NOW, discard_expired=True)
+        message = Message(encode(task), type="task", expiration=0.01)
+        exchange, key, _ = system.submitter.components.routes.route_for("normal", "light")
+        await system.bus.publish(exchange, key, message, timeout=1)
+        result = await system.submitter.handle("a-1").outcome(5)
+        await all_done(system)
+        assert (result.state, result.code, list(system.dead_letters)) == ("expired", "discarded", [])
+
+
 async def test_policy_limits_number_of_replays():
     async with fog(**policy(failed=DlqPolicy(replay_after_s=3600, max_replays=2))) as system:
         began = system.now()

@@ -19,7 +19,8 @@ function hooks.payloads_on_recorded(task_id, body)
   if arguments and generation >= arguments.generation then
     -- A dead letter outlives its result, so a new task may reuse its ID while it still needs the payloads.
     local is_reused = arguments.kind == 'dead' and generation == arguments.generation
-    local is_dead = is_reused or (result.state ~= 'succeeded' and result.state ~= 'cancelled')
+    local has_dead_letter = result.state ~= 'succeeded' and result.state ~= 'cancelled' and result.code ~= 'discarded'
+    local is_dead = is_reused or has_dead_letter
     arguments.kind, arguments.generation = is_dead and 'dead' or 'task', generation
     arguments.ends, arguments.since = 0, now
     if result.state == 'succeeded' then arguments.keys = '' end
