@@ -9,7 +9,7 @@ Start reading at `protocol`, then `site`.
 |---|---|
 | `site` | The supervision tree |
 | `uplink` | The connection, and the transfer of large values in parts |
-| `backlog` | The messages that are waiting to be forwarded |
+| `backlog`, `files` | The messages that are waiting to be forwarded, and their files |
 | `forwarder`, `sender` | The selection and delivery of the next batch of those messages |
 | `inbox` | The center's tasks for the site, and the results of the site's tasks |
 | `offload` | The transfer of local tasks to the center when the site is busy |

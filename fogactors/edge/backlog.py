@@ -20,6 +20,7 @@ import msgspec
 
 from fogactors.bus.base import Message
 from fogactors.core.timers import resolve
+from fogactors.edge.files import BacklogFiles
 from fogactors.edge.protocol import EVENT_QUEUE, rank_of
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.channel import StoredMessage
@@ -28,12 +29,17 @@ from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.embedded.broker.shovel import Batch, Shovel
 from fogactors.embedded.journal import Journal
 from fogactors.errors import WireError
-from fogactors.runtime.config.tables import UplinkSettings
+from fogactors.runtime.config.tables import BACKLOG_MB, UplinkSettings
+from fogactors.tasks.payloads.disk import disk_space
+from fogactors.tasks.payloads.references import has_references, total_size
+from fogactors.wire.binary import format_size
 from fogactors.wire.codec import decode
-from fogactors.wire.messages import TaskMessage, UplinkReport
+from fogactors.wire.messages import EventMessage, TaskMessage, UplinkReport
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
 from fogactors.wire.work import actor_service, is_backup_queue
 
+SHARES: Final = (1.0, 0.9, 0.85)
+"""The fraction of the budget that a message of high, normal or low priority may fill. The rest is kept for alarms."""
 DROP_BATCH: Final = 100
 SWEEP_FROM: Final = 0.8
 """The fraction of the budget above which tasks that have missed their deadlines are removed from the backlog."""
@@ -74,7 +80,8 @@ class Backlog:
         self.dropped = 0
         self.displaced = 0
         self._settings = settings
-        self._budget_bytes = int(settings.budget_mb * 2**20)
+        self._budget_bytes = _budget_bytes(settings, journal)
+        self._has_rejected = False
         self._shovels: dict[MemoryQueue, Shovel] = {}
         self._swept_id = 0
         self._sweep_at = 0.0
@@ -82,12 +89,15 @@ class Backlog:
         self.is_forwarded = lru_cache(MAX_CACHED_NAMES)(partial(_is_forwarded, local))
 
         self._declare_event_queue()
+        restored = [queue for queue in broker.queues.values() if isinstance(queue, MemoryQueue)]
+        self.files = BacklogFiles(journal, restored, self.is_forwarded)
+        broker.observe_log(self.files)
         broker.admit = self._admit
 
     @property
     def size(self) -> int:
-        """The size of the messages in the journal, in bytes."""
-        return sum(queue.size for queue in self._queues())
+        """The size of the messages and their files, in bytes."""
+        return self.files.size + sum(queue.size for queue in self._queues())
 
     def shovels(self) -> dict[MemoryQueue, Shovel]:
         """Return the shovel of each queue. Clients can create and delete queues at any time."""
@@ -108,8 +118,10 @@ class Backlog:
         """
         timeline = self.journal.timeline
         started = timeline.now()
-        if started < self._sweep_at or self.size < SWEEP_FROM * self._budget_bytes:
+        is_nearly_full = self._has_rejected or self.size >= SWEEP_FROM * self._budget_bytes
+        if started < self._sweep_at or not is_nearly_full:
             return
+        self._has_rejected = False
         if started >= self._first_deadline:
             self._swept_id = 0
             self._first_deadline = math.inf
@@ -167,7 +179,7 @@ class Backlog:
                 break
             for delivery in heads[min(heads)].take(1):
                 batch.append(delivery)
-                excess -= delivery.stored.size
+                excess -= delivery.stored.size + self.files.size_of(delivery.stored.id)
         return batch
 
     def report(self) -> UplinkReport:
@@ -192,6 +204,15 @@ class Backlog:
                 return
             await anyio.sleep(POLL_S)
 
+    def release_event(self, message: Message) -> None:
+        """Release the files of an event that the backlog no longer needs, unless local handlers also receive it."""
+        if not has_references(message.body):
+            return
+        with suppress(WireError):
+            event = decode(message.body, EventMessage, message.content_type)
+            if set(self.broker.queues_for(EVENTS, event.event_type, message)) <= {EVENT_QUEUE}:
+                self.files.release(f"event {event.event_id}")
+
     def _declare_event_queue(self) -> None:
         # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.
         self.broker.declare(Topology(queues=(Queue(EVENT_QUEUE),)))
@@ -205,16 +226,32 @@ class Backlog:
     def _admit(self, queue: str, message: Message) -> str:
         if not self.is_forwarded(queue):
             return ""
-        kept = self.size if self._settings.overflow == "reject" else 0
-        if kept + len(message.body) > self._budget_bytes:
-            self.rejected += 1
-            return f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
-        return ""
+        size = total_size(message.body)
+        limit = self._budget_bytes
+        used = 0
+        if self._settings.overflow == "reject":
+            limit = int(limit * SHARES[rank_of(queue)])
+            used = self.size
+        if used + size <= limit:
+            return ""
+
+        self.rejected += 1
+        self._has_rejected = True
+        if queue == EVENT_QUEUE:
+            self.release_event(message)
+        return f"the uplink backlog is limited to {format_size(limit)} for this priority ([uplink] budget_mb)"
 
     def age_s(self, stored: StoredMessage) -> float:
         """Return the time that a message has spent in the backlog, in seconds."""
         timeline = self.journal.timeline
         return timeline.now() - stored.saved_at + timeline.epochs.downtime_since(stored.saved_at)
+
+
+def _budget_bytes(settings: UplinkSettings, journal: Journal) -> int:
+    """Return the budget. On a small disk, the default leaves half of the space for local tasks and the database."""
+    if settings.budget_mb:
+        return int(settings.budget_mb * 2**20)
+    return min(BACKLOG_MB * 2**20, disk_space(journal.path.parent).capacity // 2)
 
 
 def _read(log: QueueLog, ids: list[int]) -> Awaitable[tuple[int, dict[int, StoredMessage]]]:

@@ -34,10 +34,12 @@ from fogactors.tasks.client.reader import ResultReader
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.client.waiters import Waiter
+from fogactors.tasks.payloads.references import total_size
 from fogactors.tasks.requests import CENTER
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.util.entropy import random_hex
+from fogactors.wire.binary import format_size
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.operations import CancelRequest, Operation, Where
@@ -231,6 +233,9 @@ class SiteSubmitter(Submitter):
         await self._publish(task)
         return task.id
 
+    def _may_share_holder(self, task: TaskMessage) -> bool:
+        return False  # A task in the backlog has a separate holder; see `fogactors.edge.files`.
+
     def _delay_s(self, task: TaskMessage) -> float:
         return 0.0  # The task waits at the center, so that it starts on time even if the uplink is down by then.
 
@@ -238,7 +243,8 @@ class SiteSubmitter(Submitter):
         try:
             await super()._publish(task, expires_s)
         except QueueFull as error:
-            text = f"the site cannot store task {task.name} for the center: {error}"
+            size = format_size(total_size(bytes(task.args)))
+            text = f"the site cannot store task {task.name} ({size}, {task.priority} priority) for the center: {error}"
             raise QueueFull(
                 f"{text}; run `fogactors status` to check the disk and the backlog ([uplink] budget_mb)",
                 unsent=error.unsent,

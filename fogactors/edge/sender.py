@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -17,7 +18,7 @@ from fogactors.edge.protocol import EVENT_QUEUE, Forward, Forwarded, Item, error
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.broker.channel import MemoryDelivery, StoredMessage
 from fogactors.embedded.broker.shovel import Batch, Errors, attempt_all
-from fogactors.errors import FogError, StoreFull, StoreUnavailable
+from fogactors.errors import FogError, StoreFull, StoreUnavailable, WireError
 from fogactors.features.actors.files import message_holder
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
@@ -27,6 +28,7 @@ from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.retries import PERMANENT
 from fogactors.util.clock import utc_now
 from fogactors.util.timeline import STEP_S
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorBatch, ActorMessage, ErrorInfo, TaskMessage, TaskResult
 from fogactors.wire.operations import CancelRequest, Parcel
@@ -113,10 +115,10 @@ class UplinkSender:
         failures = {sent[index].delivery: error_of(*failure) for index, failure in reply.errors.items()}
         for outbound in outgoing:
             error = failures.get(outbound.delivery)
-            if error is None:
-                for holder in _holders_of(outbound):
-                    await self._uplink.payloads.release(holder)
-            elif is_permanent(error):
+            is_dead_letter = outbound.item is None and outbound.task is None
+            if error is None and not is_dead_letter:
+                await self._release_files(outbound.delivery, outbound.task)
+            elif error is not None and is_permanent(error):
                 await self._dead_letter(outbound.delivery, failures.pop(outbound.delivery))
         return [failures.get(outbound.delivery) for outbound in outgoing]
 
@@ -151,7 +153,9 @@ class UplinkSender:
         text = "it was dropped because the uplink backlog exceeded [uplink] budget_mb"
         results: list[TaskResult] = []
         for delivery in batch:
-            if task := try_decode_task(delivery):
+            task = _task_of(delivery)
+            await self._release_files(delivery, task)
+            if task is not None:
                 results.append(_expired(task, text, delivery.redelivered))
         await attempt_all(self._record, results)  # The budget applies even if the site's store is full.
         self._backlog.dropped += len(batch)
@@ -161,6 +165,19 @@ class UplinkSender:
         """Record that tasks in the backlog have missed their deadlines."""
         text = "its deadline passed while it was waiting for the uplink"
         await attempt_all(self._record, [_expired(task, text, stored.returns > 0) for task, stored in tasks])
+
+    async def _release_files(self, delivery: MemoryDelivery, task: TaskMessage | None) -> None:
+        """Release the holders that the sender of a message has created."""
+        if not has_references(delivery.body):
+            return
+        if task is not None:
+            await self._uplink.payloads.release(task.id)
+        elif delivery.queue == EVENT_QUEUE:
+            self._backlog.release_event(delivery.stored.message)
+        elif actor_service(delivery.queue) is not None:
+            with suppress(WireError, *BAD_VALUE):
+                for message in json.decode(decode(delivery.body, ActorBatch).messages, type=list[ActorMessage]):
+                    await self._uplink.payloads.release(message_holder(message).name)
 
     def _save_cancellation(self, task_id: str, *, is_sent: bool) -> None:
         self._cancelled[task_id] = is_sent
@@ -205,19 +222,6 @@ class UplinkSender:
             return  # The disk is full. The journal saves the result once forwarding has freed some space.
 
 
-def _holders_of(outbound: Outbound) -> list[str]:
-    """Return the payload holders that the site no longer needs once the center has accepted a message."""
-    delivery = outbound.delivery
-    if not has_references(delivery.body):
-        return []
-    if outbound.task is not None:
-        return [outbound.task.id]
-    if outbound.item is None or actor_service(delivery.queue) is None:
-        return []  # The message is a dead letter, or an event that local handlers may not have received yet.
-    messages = json.decode(decode(delivery.body, ActorBatch).messages, type=list[ActorMessage])
-    return [message_holder(message).name for message in messages if has_references(message.args)]
-
-
 def _task_of(delivery: MemoryDelivery) -> TaskMessage | None:
     if delivery.queue == EVENT_QUEUE:
         return None
@@ -229,5 +233,11 @@ def _expired(task: TaskMessage, text: str, was_sent: bool) -> TaskResult:
         text += "; it had been sent without a confirm, so it may still have run"
     error = ErrorInfo(type="TaskExpired", message=text)
     return TaskResult(
-        task_id=task.id, name=task.name, state="expired", generation=task.generation, error=error, finished=utc_now()
+        task_id=task.id,
+        name=task.name,
+        state="expired",
+        generation=task.generation,
+        code="discarded",
+        error=error,
+        finished=utc_now(),
     )

@@ -3,6 +3,7 @@
 uplink                     one_for_one
   connection               connects to the center, and runs the forwarder, the inbox and the heartbeats
   offloader                moves tasks from the local queues to the center
+  files                    keeps the files of the backlog from expiring
   monitor                  enforces the disk budget and reports problems
 """
 
@@ -146,6 +147,7 @@ class Site:
         children = (
             ChildSpec(id="connection", factory=lambda: ConnectionActor(site)),
             ChildSpec(id="offloader", factory=lambda: CoroutineActor(site.offloader.run)),
+            ChildSpec(id="files", factory=lambda: CoroutineActor(site._keep_files)),
             ChildSpec(id="monitor", factory=lambda: UplinkMonitor(site)),
         )
         await root.ask(StartChild(SupervisorSpec(id=NAME, exceeded="pause", children=children)), timeout=START_S)
@@ -159,6 +161,12 @@ class Site:
             del extensions[UPLINK]
             with anyio.CancelScope(shield=True), suppress(ActorError):
                 await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
+
+    async def _keep_files(self) -> None:
+        while True:
+            with suppress(StoreError):  # The monitor reports a full disk.
+                await self.backlog.files.update_holders(self.uplink.payloads)
+            await anyio.sleep(MONITOR_S)
 
     def _save_name(self, journal: Journal) -> None:
         """Record the site's name in the journal, and warn if the backlog was written under another name."""

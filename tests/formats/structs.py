@@ -86,6 +86,7 @@ STRUCTS = {
     "saved_queue": "wire.topology:Queue",
     "saved_binding": "wire.topology:Binding",
     "saved_command": "edge.inbox:_Saved",
+    "saved_backlog_files": "edge.files:MessageFiles",
     "saved_timeline": "util.timeline:SavedTimeline",
     "saved_loss": "embedded.journal.salvage:Loss",
     "redo_frame": "embedded.journal.changes:Changes",

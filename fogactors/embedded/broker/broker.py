@@ -17,7 +17,7 @@ from fogactors.core.timers import Timers
 from fogactors.embedded.broker.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, StoredMessage
 from fogactors.embedded.broker.faults import Faults
 from fogactors.embedded.broker.idle import IdleSkipper
-from fogactors.embedded.broker.log import Part, QueueLog
+from fogactors.embedded.broker.log import LogObserver, Part, QueueLog
 from fogactors.embedded.broker.queue import MemoryQueue, PendingDeadLetter, Pump, QueueDepth, is_cycle
 from fogactors.embedded.broker.routing import Router
 from fogactors.embedded.broker.stream import MemoryStream
@@ -195,6 +195,15 @@ class MemoryBroker:
     def journal(self) -> Journal | None:
         """The journal that persists messages, or `None` if messages are kept only in memory."""
         return None if self._log is None else self._log.journal
+
+    def observe_log(self, observer: LogObserver) -> None:
+        """Report every change to the saved messages, if the broker has a journal."""
+        if self._log is not None:
+            self._log.observer = observer
+
+    def queues_for(self, exchange: str, key: str, message: Message) -> Sequence[str]:
+        """Return the names of the queues to which a message would be routed."""
+        return self._route(exchange, key, message) or ()
 
     def apply_policies(self, topology: Topology) -> None:
         """Set the policies to apply whenever these queues are created. As in RabbitMQ, a policy outlives its queue."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from math import isfinite
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -36,11 +36,22 @@ class _Record(Struct, frozen=True, array_like=True):
 _decoder = msgspec.msgpack.Decoder(_Record)
 
 
+class LogObserver(Protocol):
+    """The callbacks for changes to the saved messages. Their writes are committed together with those changes."""
+
+    def added(self, queue: str, stored: StoredMessage) -> None: ...
+
+    def gone(self, message_id: int) -> None: ...
+
+    def emptied(self, queue: str) -> None: ...
+
+
 class QueueLog:
     """An adapter that records changes to durable queues in the journal."""
 
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
+        self.observer: LogObserver | None = None
         self._epochs = journal.timeline.epochs
         self._saved = {(kind, key) for kind in _KINDS.values() for key in journal.entries.get(kind, ())}
 
@@ -54,6 +65,8 @@ class QueueLog:
         stored.size = len(record)
         expires = stored.expires if isfinite(stored.expires) else None
         self.journal.add(SavedMessage(stored.id, queue, stored.seq, expires, record, priority))
+        if self.observer is not None:
+            self.observer.added(queue, stored)
 
     def delivered(self, stored: StoredMessage) -> None:
         self.journal.mark_delivered(stored.id, stored.returns)
@@ -61,10 +74,14 @@ class QueueLog:
     def gone(self, id: int) -> None:  # noqa: A002
         """Remove a message from the journal after it has left its queue."""
         self.journal.remove(id)
+        if self.observer is not None:
+            self.observer.gone(id)
 
     def emptied(self, queue: str) -> None:
         """Remove all of a queue's messages from the journal."""
         self.journal.remove_queue(queue, self.journal.last_id)
+        if self.observer is not None:
+            self.observer.emptied(queue)
 
     def read(self, ids: Sequence[int], on_read: Callable[[int, dict[int, StoredMessage]], None]) -> None:
         """Read messages from the journal and pass them to the `on_read` callback.

@@ -74,7 +74,8 @@ class TurnClient(DeferringClient):
 
     async def publish(self, event: EventMessage) -> None:
         session = self._direct.session
-        await session.attach(event, "data", Holder(f"event {event.event_id}", "event"))
+        # Publishing adds the event's usual holder, which an edge site releases if its backlog rejects the event.
+        await session.attach(event, "data", Holder(f"unsent {event.event_id}", "event"))
         check_size(f"event {event.event_type}", len(encode(event)), session.max_body)
         self._turn.publish(self._direct.service, event.event_id, event)
 

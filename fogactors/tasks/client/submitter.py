@@ -488,8 +488,7 @@ class Submitter:
         try:
             task_id = await self._send(message, task.settings.deadline_s)
         except (QueueFull, Unroutable):
-            is_only_message = not message.may_be_duplicate
-            if is_only_message and has_references(message.args):
+            if has_references(message.args) and not self._may_share_holder(message):
                 await self._payloads.release(message.id)
             raise
         if task.settings.id is not None:  # The application may have saved the ID that it chose.
@@ -498,6 +497,10 @@ class Submitter:
         handle = Handle(task_id, task, self.results, name=task.name)
         handle.push = push
         return handle
+
+    def _may_share_holder(self, task: TaskMessage) -> bool:
+        """Return whether an earlier task with the same ID may depend on the holder of this task's files."""
+        return task.may_be_duplicate
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""

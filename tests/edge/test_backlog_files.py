@@ -1,0 +1,173 @@
+"""Test that the files in a site's backlog count toward its budget, and last as long as their messages."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from fogactors import File, TaskExpired
+from fogactors.edge.site import Site
+from fogactors.errors import QueueFull
+from fogactors.runtime.config.settings import Settings
+from fogactors.tasks.payloads.config import MAX_AGE_S
+from fogactors.util.timings import DEFAULT_TIMINGS
+from fogactors.wire.topology import EVENTS, Binding, Queue, Topology
+from tests.edge.network import Network
+from tests.support.errors import raises
+from tests.support.polling import TIMEOUT_S, eventually
+from tests.tasks.payloads.support import MIB, clear_cache, limit_disk
+
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+
+PHOTO_BYTES = 100_000
+"""Ten photos fit in a budget of 1 MiB."""
+
+
+@pytest.fixture(autouse=True)
+def prompt_cleanup(monkeypatch) -> None:
+    monkeypatch.setattr(Settings, "timings", replace(DEFAULT_TIMINGS, budget_s=0.05, payload_idle_s=0.001))
+
+
+def photo() -> File:
+    return File.from_bytes(os.urandom(PHOTO_BYTES), "photo.jpg")
+
+
+@asynccontextmanager
+async def offline(folder: Path) -> AsyncIterator[Network]:
+    async with Network.open(folder, online=False) as net:
+
+        @net.hub.task(name="archive")
+        async def archive(photo: File) -> int:
+            return len(photo.path.read_bytes())
+
+        net.archive = archive
+        yield net
+
+
+def running_site(net: Network, **uplink):
+    return net.running_site(events=("camera.#",), **{"budget_mb": 1} | uplink)
+
+
+async def fill(net: Network, priority: str) -> int:
+    """Submit photos until one is rejected, and return the number that were accepted."""
+    for count in range(20):
+        try:
+            await net.archive.options(priority=priority).submit(photo())
+        except QueueFull:
+            return count
+    pytest.fail("no photo was rejected")
+
+
+async def has_photos(site: Site, count: int) -> None:
+    async def has_size() -> bool:
+        return (await site.uplink.payloads.index.report()).size == count * PHOTO_BYTES
+
+    await eventually(has_size, f"{count} stored photos")
+
+
+async def test_lower_priorities_leave_space_for_an_alarm(tmp_path):
+    async with offline(tmp_path) as net, running_site(net):
+        assert [await fill(net, priority) for priority in ("low", "normal", "high")] == [8, 1, 1]
+
+
+async def test_rejection_states_the_size_and_the_setting(tmp_path):
+    async with offline(tmp_path) as net, running_site(net, budget_mb=0.05):
+        with raises(QueueFull, "KiB, normal priority", "budget_mb"):
+            await net.archive.submit(photo())
+
+
+async def test_default_budget_fits_a_small_disk(tmp_path, monkeypatch):
+    limit_disk(monkeypatch, tmp_path, 200)
+    async with offline(tmp_path) as net, net.running_site() as site:
+        assert site.backlog.report().limit == 90 * MIB
+
+
+async def test_files_still_count_after_a_restart(tmp_path):
+    async with offline(tmp_path) as net:
+        async with running_site(net):
+            await fill(net, "normal")
+        async with running_site(net) as site:
+            assert await fill(net, "normal") == 0
+            await net.drain()
+            assert site.backlog.size == 0
+            await has_photos(site, 0)
+
+
+@pytest.mark.parametrize("task_id", [None, "photo-1"])
+async def test_file_of_a_rejected_task_is_deleted(tmp_path, task_id):
+    async with offline(tmp_path) as net, running_site(net) as site:
+        count = await fill(net, "normal")
+        with pytest.raises(QueueFull):
+            await net.archive.options(id=task_id).submit(photo())
+        await has_photos(site, count)
+
+
+async def test_dropped_tasks_free_their_files(tmp_path):
+    async with offline(tmp_path) as net, running_site(net, overflow="drop-oldest") as site:
+        handles = [await net.archive.submit(photo()) for _ in range(15)]
+        with pytest.raises(TaskExpired):
+            await handles[4].result(TIMEOUT_S)
+        await has_photos(site, 10)
+        await net.drain()
+        assert [task.id for task in net.queued()] == handles[5:]
+
+
+async def test_tasks_that_expire_in_the_backlog_free_their_files(tmp_path, machine):
+    async with offline(tmp_path) as net, running_site(net, budget_mb=0.15) as site:
+        await net.archive.options(deadline_s=600).submit(photo())
+        machine.sleep(700)
+        with pytest.raises(QueueFull):
+            await net.archive.submit(photo())
+        await has_photos(site, 0)
+        await net.archive.submit(photo())
+
+
+@pytest.mark.parametrize("overflow", ["reject", "drop-oldest"])
+async def test_files_of_events_stay_within_the_budget(tmp_path, overflow):
+    async with offline(tmp_path) as net, running_site(net, overflow=overflow) as site:
+        accepted = 0
+        for _ in range(15):
+            try:
+                await net.hub.publish("camera.photo.taken", photo())
+            except QueueFull:
+                continue
+            accepted += 1
+        await has_photos(site, min(accepted, 10))
+        await net.drain()
+        await has_photos(site, 0)
+
+
+async def test_forwarded_event_keeps_its_file_for_local_handlers(tmp_path):
+    async with offline(tmp_path) as net, running_site(net) as site:
+        topology = Topology(queues=(Queue("local"),), bindings=(Binding(EVENTS, "camera.kept", "local"),))
+        site.backlog.broker.declare(topology)
+        await net.hub.publish("camera.kept", photo())
+        await net.hub.publish("camera.other", photo())
+        await net.drain()
+        await has_photos(site, 1)
+
+
+async def test_purge_frees_the_budget_of_files(tmp_path):
+    async with offline(tmp_path) as net, running_site(net) as site:
+        await fill(net, "normal")
+        site.backlog.broker.queue("work.hub").purge()
+        assert site.backlog.size == 0
+
+
+async def test_file_outlasts_an_outage_of_two_weeks(tmp_path, machine):
+    async with offline(tmp_path) as net:
+        async with running_site(net) as site:
+            handle = await net.archive.submit(photo())
+            await net.hub.publish("local.photo", photo())  # This file expires, which shows that the reaper has run.
+            await site.backlog.files.update_holders(site.uplink.payloads)
+        machine.sleep(2 * MAX_AGE_S)
+        clear_cache()
+        async with running_site(net) as site, net.worker():
+            await has_photos(site, 1)
+            await net.drain()
+            assert await net.hub.handle(handle.id).result(TIMEOUT_S) == PHOTO_BYTES
