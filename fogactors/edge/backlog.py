@@ -157,7 +157,7 @@ class Backlog:
             task = decode(stored.message.body, TaskMessage, stored.message.content_type)
             if task.deadline is not None:
                 # Compare durations, because the clock may have been wrong when the task was submitted.
-                rest_s = (task.deadline - task.created).total_seconds() - self.age_s(stored)
+                rest_s = (task.deadline - task.created).total_seconds() - self.age_s(stored.saved_at)
                 if rest_s < 0:
                     return Expired(task, stored)
                 self._first_deadline = min(self._first_deadline, self.journal.timeline.now() + rest_s)
@@ -190,7 +190,7 @@ class Backlog:
             messages=sum(queue.info().ready + queue.unsettled for queue in queues),
             size=self.size,
             limit=self._budget_bytes,
-            age_s=round(max((self.age_s(head) for head in heads if head), default=0.0)),
+            age_s=round(max((self.age_s(head.saved_at) for head in heads if head), default=0.0)),
             rejected=self.rejected,
             dropped=self.dropped,
             displaced=self.displaced,
@@ -241,10 +241,10 @@ class Backlog:
             self.release_event(message)
         return f"the uplink backlog is limited to {format_size(limit)} for this priority ([uplink] budget_mb)"
 
-    def age_s(self, stored: StoredMessage) -> float:
-        """Return the time that a message has spent in the backlog, in seconds."""
+    def age_s(self, saved_at: float) -> float:
+        """Return the time since a message was saved in seconds, including the time for which the site was off."""
         timeline = self.journal.timeline
-        return timeline.now() - stored.saved_at + timeline.epochs.downtime_since(stored.saved_at)
+        return timeline.now() - saved_at + timeline.epochs.downtime_since(saved_at)
 
 
 def _budget_bytes(settings: UplinkSettings, journal: Journal) -> int:

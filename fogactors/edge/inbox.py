@@ -136,7 +136,7 @@ class SiteInbox:
 
     Attributes:
         errors: The error that is delaying each kind of traffic, by description.
-        result_ttl_of: A function that returns the TTL for a task's result in seconds, or `None` for the default.
+        on_result: A function that receives each of the center's results before it is stored, and may set its TTL.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class SiteInbox:
         management: SiteManagement,
     ) -> None:
         self.errors: dict[str, FogError] = {}
-        self.result_ttl_of: Callable[[str], float | None] = lambda _: None
+        self.on_result: Callable[[TaskResult], None] = lambda _: None
         self._uplink = uplink
         self._journal = journal
         self._services = sorted(services)
@@ -353,7 +353,8 @@ class SiteInbox:
                 await self._store.record(result, ttl_s=0)
             else:
                 result = await self._download_result(task_id, parcel)
-                result.result_ttl = self.result_ttl_of(task_id)
+                result.result_ttl = None
+                self.on_result(result)
                 await self._store.record(result, ttl_s=self._settings.store.result_ttl_s)
             self.errors.pop("save a result", None)
         except FogError as error:

@@ -16,7 +16,7 @@ from fogactors.core import Events
 from fogactors.edge.backlog import Backlog, Expired
 from fogactors.edge.protocol import EVENT_QUEUE, Forward, Forwarded, Item, error_of, is_permanent, rank_of
 from fogactors.edge.uplink import Uplink
-from fogactors.embedded.broker.channel import MemoryDelivery, StoredMessage
+from fogactors.embedded.broker.channel import MemoryDelivery
 from fogactors.embedded.broker.shovel import Batch, Errors, attempt_all
 from fogactors.errors import FogError, StoreFull, StoreUnavailable, WireError
 from fogactors.features.actors.files import message_holder
@@ -93,7 +93,8 @@ class UplinkSender:
             await self._dead_letter(delivery, error)
             outbound.task = None
         else:
-            outbound.item = self.item_of(delivery.stored, outbound.task, body, is_resent=delivery.redelivered)
+            item = self.item_of(delivery.stored.saved_at, outbound.task, body, is_resent=delivery.redelivered)
+            outbound.item = replace(item, content_type=delivery.content_type)
 
     async def _pack_unless_cancelled(self, outbound: Outbound) -> None:
         with anyio.CancelScope() as scope:
@@ -183,11 +184,10 @@ class UplinkSender:
         self._cancelled[task_id] = is_sent
         self._backlog.journal.put(_CANCELLATIONS, task_id, b"sent" if is_sent else b"")
 
-    def item_of(self, stored: StoredMessage, task: TaskMessage | None, body: Parcel, *, is_resent: bool) -> Item:
-        """Return a message with the data that the gateway needs to convert its times."""
+    def item_of(self, saved_at: float, task: TaskMessage | None, body: Parcel, *, is_resent: bool) -> Item:
+        """Return a JSON message with the data that the gateway needs to convert its times."""
         timeline = self._backlog.journal.timeline
-        saved_at = stored.saved_at
-        age_s = self._backlog.age_s(stored)
+        age_s = self._backlog.age_s(saved_at)
         epoch = timeline.epochs.at(saved_at)
         if task is not None:  # A task keeps its age, and thus the remaining delay and deadline.
             offset = epoch.offset if task.clock_offset is None else task.clock_offset
@@ -198,7 +198,7 @@ class UplinkSender:
             shift_s = 0.0
         if abs(shift_s) < STEP_S:
             shift_s = 0.0
-        return Item(body, stored.message.content_type, shift_s, age_s, is_resent)
+        return Item(body, "application/json", shift_s, age_s, is_resent)
 
     async def _dead_letter(self, delivery: MemoryDelivery, error: FogError) -> None:
         """Move a message that the center can never accept to the site's dead letters."""

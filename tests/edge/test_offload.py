@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from fogactors import Context, File, RetryPolicy, Service, TaskCancelled, TaskExpired, TaskFailed, chain
 from fogactors.edge.gateway.submissions import SiteSubmissions
-from fogactors.edge.offload import offloader
+from fogactors.edge.offload import estimates, handover, offloader, quotes
 from fogactors.edge.offload.policy import MAX_QUEUED, Decision
 from fogactors.edge.protocol import Item, OfferRequest, Quote
 from fogactors.ops import enrollment
@@ -170,7 +171,7 @@ async def test_budget_usage_survives_restart_and_resets_daily(tmp_path, monkeypa
         async with app.site(offload_mb=0.15):
             handle = await app.work.submit("b", File.from_bytes(os.urandom(100_000), "b"))
             await app.has_decided("the daily budget")
-            app.net.site.offloader._day_ends -= offloader.DAY_S
+            app.net.site.offloader._site.traffic._day_ends -= quotes.DAY_S
             assert await handle.result(TIMEOUT_S) == "center"
 
 
@@ -293,11 +294,11 @@ async def test_slow_center_is_avoided_until_its_measurement_expires(tmp_path, mo
         await eventually(lambda: anyio.current_time() > started + 0.3)
         app.gates["slow"].set()
         await handle.result(TIMEOUT_S)
-        await eventually(lambda: not app.net.site.offloader._withdrawn)
+        await eventually(lambda: not app.net.site.offloader._handovers)
         await (await app.work.submit("a")).result(TIMEOUT_S)
         assert seen[-1] >= 0.3
-        await eventually(lambda: not app.net.site.offloader._withdrawn)
-        app.net.site.offloader._averages["center", "work"]._expires = 0
+        await eventually(lambda: not app.net.site.offloader._handovers)
+        app.net.site.offloader._site.estimates._central_run_s["work"]._expires = 0
         await (await app.work.submit("b")).result(TIMEOUT_S)
         assert not seen[-1]
 
@@ -387,7 +388,7 @@ async def test_reused_id_does_not_return_an_earlier_central_result(tmp_path):
         work, store = app.work.options(id="job-1", result_ttl=0.5), app.net.site.program.clients.store
         await (await work.submit("first")).result(TIMEOUT_S)
         await eventually(lambda: store.expired(["job-1"]))
-        await eventually(lambda: not app.net.site.offloader._withdrawn)
+        await eventually(lambda: not app.net.site.offloader._handovers)
         handle = await work.submit("second")
         await app.has_decided("an earlier task with its ID")
         app.free_site()
@@ -409,9 +410,9 @@ async def test_task_stays_if_the_center_has_older_code(tmp_path):
 
 async def test_task_stays_after_repeated_failures_at_the_center(tmp_path):
     async with center(tmp_path) as app, app.site():
-        for _ in range(offloader.MAX_FAILURES):
+        for _ in range(estimates.MAX_FAILURES):
             await (await app.work.submit("a", failures=1)).outcome(TIMEOUT_S)
-        await eventually(lambda: not app.net.site.offloader._withdrawn)
+        await eventually(lambda: not app.net.site.offloader._handovers)
         await app.work.submit("b")
         await app.has_decided("its recent runs at the center had failed")
 
@@ -423,10 +424,11 @@ async def test_declined_task_keeps_its_unique_key(tmp_path, monkeypatch):
         await app.work.submit("queued")
         await eventually(lambda: app.net.queued("work.cams"))
         monkeypatch.setattr(offloader, "decide", lambda it: Decision("a test", None if it.queued else 0, 60))
-        monkeypatch.setattr(offloader, "QUOTE_S", 600)
-        app.net.site.offloader._quotes["work.cams"] = Quote(), anyio.current_time()
+        monkeypatch.setattr(quotes, "QUOTE_S", 600)
+        cached = app.net.site.offloader._site.quotes._quotes
+        cached["work.cams"] = Quote(), math.inf
         first = await (work := app.work.options(unique="args", unique_until="started")).submit("a")
-        await eventually(lambda: app.net.site.offloader._quotes["work.cams"][0].queued, "the decline")
+        await eventually(lambda: cached["work.cams"][0].queued, "the decline")
         await eventually(lambda: app.net.site.backlog.broker.queues["work.cams"].info().ready)
         assert (await work.submit("a")).id == first.id
 
@@ -438,7 +440,7 @@ async def test_task_that_the_center_has_lost_is_reported(tmp_path, monkeypatch):
         await eventually(lambda: app.net.queued("work.cams"))
         app.net.broker.queues["work.cams"].purge()
         await running.cancel()
-        monkeypatch.setattr(offloader, "OVERDUE_S", 0.1)
+        monkeypatch.setattr(handover, "OVERDUE_S", 0.1)
         await eventually(lambda: app.net.report.offload_problem == Mentions(f"{lost.id}@north"))
         await lost.cancel()
         await eventually(lambda: not app.net.report.offload_problem)

@@ -87,6 +87,7 @@ STRUCTS = {
     "saved_binding": "wire.topology:Binding",
     "saved_command": "edge.inbox:_Saved",
     "saved_backlog_files": "edge.files:MessageFiles",
+    "saved_handover": "edge.offload.handover:SavedHandover",
     "saved_timeline": "util.timeline:SavedTimeline",
     "saved_loss": "embedded.journal.salvage:Loss",
     "redo_frame": "embedded.journal.changes:Changes",

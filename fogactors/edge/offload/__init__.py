@@ -1,4 +1,13 @@
 """Offloading, which moves tasks from the local queues of a busy edge site to the center.
 
-`policy` decides where a task should run. `offloader` measures the inputs of that decision, and transfers the tasks.
+| Module | Purpose |
+|---|---|
+| `offloader` | Finds the waiting tasks, and decides which of them to offload. Start reading here. |
+| `policy` | The decision for one task, without I/O |
+| `estimates` | The measurements on which that decision is based |
+| `quotes` | The state of the center's queues, and the daily traffic budget |
+| `ownership` | The transition table for the owner of a task, without I/O |
+| `handover` | Carries out those transitions, from the upload to the result |
+| `sources` | The places in which a task waits at the site |
+| `messages` | The messages that an offloaded task sends to its site |
 """

@@ -63,6 +63,9 @@ class Decision(NamedTuple):
     local_s: float = math.inf
 
 
+TOO_LARGE: Final = Decision("it is too large for the site", MAX_QUEUED)
+
+
 def decide(conditions: Conditions) -> Decision:
     """Return where a task should run.
 

@@ -441,6 +441,8 @@ class MemoryQueue(MessageSource):
         self.is_transient = auto_delete or exclusive_to is not None
         self.size = 0
         """The size of the queue's messages in bytes, including those that consumers hold."""
+        self.withdrawn = 0
+        """The number of unsettled messages that `withdraw` has hidden."""
         self._unsettled_size = 0
         self._ready = ReadyList()
         self._full = False
@@ -587,6 +589,7 @@ class MemoryQueue(MessageSource):
         """Hide a message from the consumers until `settle_withdrawn`. Return `False` unless it is ready in memory."""
         if not self._ready.discard(stored, self._priority(stored.message)):
             return False
+        self.withdrawn += 1
         self.unsettled += 1
         self._unsettled_size += stored.size
         self._pump.wake(self)
@@ -594,6 +597,7 @@ class MemoryQueue(MessageSource):
 
     def settle_withdrawn(self, stored: StoredMessage, *, is_done: bool) -> None:
         """Remove a withdrawn message, or return it to the front of the queue."""
+        self.withdrawn -= 1
         self.unsettled -= 1
         self._unsettled_size -= stored.size
         if is_done:

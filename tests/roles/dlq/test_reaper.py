@@ -285,7 +285,7 @@ async def test_discarded_task_that_expires_in_the_broker_is_not_stored():
         message = Message(encode(task), type="task", expiration=0.01)
         exchange, key, _ = system.submitter.components.routes.route_for("normal", "light")
         await system.bus.publish(exchange, key, message, timeout=1)
-        result = await system.submitter.handle("a-1").outcome(5)
+        result = await system.submitter.results.handle("a-1").outcome(5)
         await all_done(system)
         assert (result.state, result.code, list(system.dead_letters)) == ("expired", "discarded", [])
 

@@ -1,0 +1,137 @@
+"""Measure how long tasks wait and run, at the site and at the center. This module does no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final, NamedTuple
+
+from fogactors.edge.offload.sources import OffloadCandidate
+from fogactors.edge.protocol import Quote
+from fogactors.util.clock import loop_time
+from fogactors.wire.messages import TaskResult
+
+FORGET_S: Final = 60.0
+"""The minimum time for which a measurement is used, in seconds."""
+MAX_FAILURES: Final = 3
+"""The number of consecutive failures at the center after which a task name stays at the site for `FORGET_S`."""
+
+
+@dataclass(slots=True)
+class _Average:
+    """A moving average of durations, which expires unless it receives new values."""
+
+    _value: float = 0.0
+    _expires: float = -math.inf
+
+    def get(self) -> float | None:
+        return self._value if loop_time() < self._expires else None
+
+    def add(self, seconds: float) -> None:
+        self._value = seconds if self.get() is None else 0.75 * self._value + 0.25 * seconds
+        self._expires = loop_time() + FORGET_S + 4 * self._value
+
+
+class CentralTask(NamedTuple):
+    """An unfinished task that the center accepted `age_s` seconds ago, behind `queued` other tasks."""
+
+    task: OffloadCandidate
+    queued: int
+    age_s: float
+
+
+class CentralTimes(NamedTuple):
+    """The expected run time of a task at the center, and its wait per task that is ahead of it, in seconds."""
+
+    run_s: float
+    pace_s: float
+
+
+class Estimates:
+    """The recent measurements of a site."""
+
+    def __init__(self) -> None:
+        self._local_run_s: defaultdict[str, _Average] = defaultdict(_Average)
+        self._central_run_s: defaultdict[str, _Average] = defaultdict(_Average)
+        """The run times, by task name."""
+        self._slot_s: defaultdict[str, _Average] = defaultdict(_Average)
+        self._freed_at: defaultdict[str, float] = defaultdict(float)
+        """How long a task occupies a local slot, and when a slot last became free, by service."""
+        self._pace_s: defaultdict[str, _Average] = defaultdict(_Average)
+        """The wait at the center per queued task, by queue."""
+        self._failures: Counter[str] = Counter()
+        self._avoided: dict[str, tuple[str, float]] = {}
+        """The reason and the expiry time for each task name that is excluded from offloading."""
+
+    # -- the site
+
+    def slot_freed(self, service: str, held_s: float) -> None:
+        """Record that a local worker has finished a task of any kind."""
+        self._slot_s[service].add(held_s)
+        self._freed_at[service] = loop_time()
+
+    def ran_locally(self, task: OffloadCandidate, run_s: float) -> None:
+        self._local_run_s[task.message.name].add(run_s)
+
+    def local_run_s(self, task: OffloadCandidate) -> float | None:
+        return self._local_run_s[task.message.name].get()
+
+    def stalled_s(self, task: OffloadCandidate) -> float:
+        """Return the time for which a task has waited since a slot last became free."""
+        return loop_time() - max(task.seen_at, self._freed_at[task.service])
+
+    def slot_wait_s(self, task: OffloadCandidate, ahead: int, slots: int) -> float:
+        """Return the time until a task starts at the site, if `ahead` tasks precede it and `slots` are running."""
+        pace_s = 0.0
+        if slots > 0:
+            pace_s = (self._slot_s[task.service].get() or 0) / slots
+        return max((ahead + 0.5) * pace_s, self.stalled_s(task))
+
+    # -- the center
+
+    def ran_centrally(self, task: OffloadCandidate, result: TaskResult, quote: Quote | None) -> None:
+        """Record the result of an offloaded task. `quote` is the reply with which the center accepted it."""
+        name = task.message.name
+        if result.state in ("failed", "worker_lost"):
+            self._failures[name] += 1
+        else:
+            self._failures[name] = 0
+        if self._failures[name] >= MAX_FAILURES:
+            self.avoid(task, "its recent runs at the center had failed", FORGET_S)
+
+        if result.state != "succeeded" or result.attempts != 1 or result.started is None:
+            return
+        run_time = max(result.finished - result.started, timedelta())
+        self._central_run_s[name].add(run_time.total_seconds())
+        if quote is not None and quote.queued:
+            wait_s = max(0.0, result.started.timestamp() - quote.unix_time)
+            self._pace_s[task.queue].add(wait_s / (quote.queued + 1))
+
+    def central_times(self, task: OffloadCandidate, unfinished: Iterable[CentralTask] = ()) -> CentralTimes:
+        """Return the expected times at the center. The `unfinished` tasks of the same queue provide lower bounds."""
+        min_run_s = 0.0
+        min_pace_s = 0.0
+        for other in unfinished:
+            if other.queued:
+                min_pace_s = max(min_pace_s, other.age_s / (other.queued + 1))
+            elif other.task.message.name == task.message.name:
+                min_run_s = max(min_run_s, other.age_s)
+
+        local_run_s = self.local_run_s(task) or 0.0
+        measured_run_s = self._central_run_s[task.message.name].get()
+        pace_s = self._pace_s[task.queue].get()
+        if pace_s is None:
+            pace_s = measured_run_s or local_run_s
+        return CentralTimes(measured_run_s or max(min_run_s, local_run_s), max(min_pace_s, pace_s))
+
+    def avoid(self, task: OffloadCandidate, reason: str, seconds: float) -> None:
+        """Keep all tasks with this task's name at the site for a while."""
+        self._avoided[task.message.name] = (reason, loop_time() + seconds)
+
+    def reason_to_avoid(self, task: OffloadCandidate) -> str:
+        """Return the reason that was passed to `avoid`, or an empty string once it has expired."""
+        reason, until = self._avoided.get(task.message.name, ("", 0.0))
+        return reason if loop_time() < until else ""
