@@ -21,6 +21,7 @@ import msgspec
 from fogactors.bus.base import Message
 from fogactors.core.timers import resolve
 from fogactors.edge.files import BacklogFiles
+from fogactors.edge.offload.limited import PERMITS
 from fogactors.edge.protocol import EVENT_QUEUE, rank_of
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.channel import StoredMessage
@@ -296,6 +297,7 @@ def count_stranded(journal: Journal, services: Collection[str]) -> int:
         return 0
     local = [*services, *saved]
     count = sum(len(ids) for (queue, _), ids in journal.waiting.items() if _is_forwarded(local, queue))
+    count += len(journal.entries.get(PERMITS, ()))  # Only an uplink can finish or requeue these limited tasks.
     count += sum(_is_forwarded(local, message.queue) for message in journal.returned)
     if not count:
         journal.drop("uplink", "local services")

@@ -152,12 +152,14 @@ class OfferRequest(SiteRequest, frozen=True, tag="Offer"):
     Attributes:
         item: The task, or `None` to request only the quote. The center must accept a resent task.
         max_queued: The maximum number of tasks that may be ahead of it.
+        limit_key: The key of the task's fair queue, if it has a limit. The tasks that wait there are also ahead of it.
     """
 
     queue: Annotated[str, Meta(max_length=255)]
     item: Item | None = None
     max_queued: Count = 0
     payload_bytes: Count = 0
+    limit_key: Annotated[str, Meta(max_length=1000)] = ""
 
 
 class Quote(Struct, frozen=True, array_like=True):

@@ -426,9 +426,9 @@ async def test_declined_task_keeps_its_unique_key(tmp_path, monkeypatch):
         monkeypatch.setattr(offloader, "decide", lambda it: Decision("a test", None if it.queued else 0, 60))
         monkeypatch.setattr(quotes, "QUOTE_S", 600)
         cached = app.net.site.offloader._site.quotes._quotes
-        cached["work.cams"] = Quote(), math.inf
+        cached["work.cams", ""] = Quote(), math.inf
         first = await (work := app.work.options(unique="args", unique_until="started")).submit("a")
-        await eventually(lambda: cached["work.cams"][0].queued, "the decline")
+        await eventually(lambda: cached["work.cams", ""][0].queued, "the decline")
         await eventually(lambda: app.net.site.backlog.broker.queues["work.cams"].info().ready)
         assert (await work.submit("a")).id == first.id
 

@@ -29,8 +29,9 @@ from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterInde
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
 from fogactors.features.limits.backlogs import limit_backlogs
-from fogactors.features.limits.store import CLAIMS, DISMISSED, READY, Entry, LimitStore, Release, Request, Rule
+from fogactors.features.limits.store import CLAIMS, DISMISSED, READY, Entry, Release, Request, Rule
 from fogactors.features.limits.unique_store import UniqueStore
+from fogactors.features.limits.waiting import WaitingStore
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
@@ -399,6 +400,12 @@ FEATURES = [
         call("limits.end_sweep", one("s"), seconds, seconds),
         call("limits.entry", task),
         call("limits.entries"),
+        call("limits.lines", one((), ("s t",))),
+        call("limits.count", limit_key),
+        call("limits.unfinished", st.lists(task, max_size=2)),
+        call("limits.load", task),
+        call("limits.withdraw", task, one("q")),
+        call("limits.settle", st.builds(Release, permit, st.booleans())),
         call("backlogs"),
     ],
     [
@@ -451,7 +458,7 @@ FEATURES = [
 def add_features(store: Store) -> None:
     """Make every store operation reachable from the client by the name that its strategy uses."""
     store.flows = FlowStore(store)
-    store.limits = LimitStore(store)
+    store.limits = WaitingStore(store)
     store.unique = UniqueStore(store)
     store.steps = StepStore(store)
     store.payloads = PayloadIndex(store)

@@ -105,7 +105,11 @@ ALLOWED = {
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:bodies": {f"{EXECUTORS} operator": FAIR_QUEUES},
     "fog:limit:tasks": {f"{EXECUTORS} operator": FAIR_QUEUES, SUBMITTERS: "hget", "operator": "hscan"},
-    "fog:limit:states": {f"{EXECUTORS} operator": FAIR_QUEUES, "operator dlq-reaper": "hget hgetall zrange"},
+    "fog:limit:states": {
+        f"{EXECUTORS} operator": FAIR_QUEUES,
+        "operator dlq-reaper": "hget hgetall zrange",
+        "site-gateway": "hget",
+    },
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
     "fog:schedule:wake:a": {
         "task-submitter task-worker operator": "del hget hset publish zadd zrange zrem",

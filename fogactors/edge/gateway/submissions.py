@@ -42,6 +42,7 @@ from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.flows.define import Outlined
 from fogactors.features.flows.model import END, START, FlowNode
 from fogactors.features.flows.submit import FlowSubmitter
+from fogactors.features.limits.waiting import WaitingStore
 from fogactors.runtime.connect import tiers_of
 from fogactors.store.results import duplicate_result
 from fogactors.store.sites import SUBSCRIPTIONS
@@ -318,12 +319,13 @@ class SiteSubmissions:
         """Submit a task unless its queue is too long. If this raises an error, the task may have been submitted."""
         if request.item is None:
             await self._prepare_queue(request.queue)
-            return await self._quote(request.queue)
+            return await self._quote(request)
         async with self._site_batches, self._center.batches:
-            return await self._offer(request.queue, request.item, request.max_queued)
+            return await self._offer(request, request.item)
 
-    async def _offer(self, queue: str, item: Item, max_queued: int) -> Quote:
+    async def _offer(self, request: OfferRequest, item: Item) -> Quote:
         center = self._center
+        queue = request.queue
         service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
         try:
             await self._prepare_queue(queue)
@@ -346,16 +348,17 @@ class SiteSubmissions:
             await step.submit()
             return Quote(is_accepted=True)
         async with center.offers.setdefault(queue, asyncio.Lock()):
-            quote = await self._quote(queue)
+            quote = await self._quote(request)
             now = self._store.clock.now()
-            if not quote.refusal and quote.queued <= max_queued:
+            if not quote.refusal and quote.queued <= request.max_queued:
                 await step.submit()
                 return Quote(quote.queued, is_accepted=True, unix_time=now.timestamp())
         if has_references(body):
             await center.payloads.release(task_id)
         return quote
 
-    async def _quote(self, queue: str) -> Quote:
+    async def _quote(self, request: OfferRequest) -> Quote:
+        queue = request.queue
         base = queue.removesuffix(".high").removesuffix(".low")
         queues = [f"{base}.high", base, f"{base}.low"][: rank_of(queue) + 1]
         try:
@@ -363,6 +366,10 @@ class SiteSubmissions:
         except QueueMissing:
             infos = []
         queued = sum(info.ready for info in infos)
+        service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
+        if request.limit_key.startswith(f"{service} "):
+            with suppress(StoreError):
+                queued += await WaitingStore(self._store).count(request.limit_key)
         if not any(info.consumers for info in infos):
             return Quote(queued, refusal="the center had no worker for it")
         return Quote(queued)

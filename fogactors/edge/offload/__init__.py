@@ -8,6 +8,6 @@
 | `quotes` | The state of the center's queues, and the daily traffic budget |
 | `ownership` | The transition table for the owner of a task, without I/O |
 | `handover` | Carries out those transitions, from the upload to the result |
-| `sources` | The places in which a task waits at the site |
+| `sources`, `limited` | The places in which a task waits at the site: the broker, and the fair queues of limits |
 | `messages` | The messages that an offloaded task sends to its site |
 """

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from fogactors.edge.offload.sources import OffloadCandidate
 from fogactors.edge.protocol import Quote
+from fogactors.features.limits.waiting import WaitingLine, limit_of
 from fogactors.util.clock import loop_time
 from fogactors.wire.messages import TaskResult
 
@@ -60,8 +61,11 @@ class Estimates:
         self._slot_s: defaultdict[str, _Average] = defaultdict(_Average)
         self._freed_at: defaultdict[str, float] = defaultdict(float)
         """How long a task occupies a local slot, and when a slot last became free, by service."""
-        self._pace_s: defaultdict[str, _Average] = defaultdict(_Average)
-        """The wait at the center per queued task, by queue."""
+        self._pace_s: defaultdict[tuple[str, str], _Average] = defaultdict(_Average)
+        """The wait at the center per queued task, by queue and limit."""
+        self._min_run_s: dict[str, float] = {}
+        self._min_pace_s: dict[tuple[str, str], float] = {}
+        """The lower bounds for the center's run time by task name, and for its pace by line."""
         self._failures: Counter[str] = Counter()
         self._avoided: dict[str, tuple[str, float]] = {}
         """The reason and the expiry time for each task name that is excluded from offloading."""
@@ -90,6 +94,11 @@ class Estimates:
             pace_s = (self._slot_s[task.service].get() or 0) / slots
         return max((ahead + 0.5) * pace_s, self.stalled_s(task))
 
+    def limit_wait_s(self, task: OffloadCandidate, ahead: int, line: WaitingLine) -> float:
+        """Return the time until a limited task starts at the site, if `ahead` tasks of its key precede it."""
+        stalled_s = min(line.stalled_s, loop_time() - task.seen_at)
+        return max((ahead + 0.5) * line.pace_s, stalled_s)
+
     # -- the center
 
     def ran_centrally(self, task: OffloadCandidate, result: TaskResult, quote: Quote | None) -> None:
@@ -108,24 +117,34 @@ class Estimates:
         self._central_run_s[name].add(run_time.total_seconds())
         if quote is not None and quote.queued:
             wait_s = max(0.0, result.started.timestamp() - quote.unix_time)
-            self._pace_s[task.queue].add(wait_s / (quote.queued + 1))
+            self._pace_of(task).add(wait_s / (quote.queued + 1))
 
-    def central_times(self, task: OffloadCandidate, unfinished: Iterable[CentralTask] = ()) -> CentralTimes:
-        """Return the expected times at the center. The `unfinished` tasks of the same queue provide lower bounds."""
-        min_run_s = 0.0
-        min_pace_s = 0.0
-        for other in unfinished:
-            if other.queued:
-                min_pace_s = max(min_pace_s, other.age_s / (other.queued + 1))
-            elif other.task.message.name == task.message.name:
-                min_run_s = max(min_run_s, other.age_s)
+    def central_run_s(self, task: OffloadCandidate) -> float | None:
+        return self._central_run_s[task.message.name].get()
 
+    def set_unfinished(self, tasks: Iterable[CentralTask]) -> None:
+        """Replace the lower bounds that follow from the ages of the unfinished tasks at the center."""
+        self._min_run_s = {}
+        self._min_pace_s = {}
+        for task, queued, age_s in tasks:
+            if queued:
+                self._min_pace_s[task.line] = max(self._min_pace_s.get(task.line, 0.0), age_s / (queued + 1))
+            else:
+                self._min_run_s[task.message.name] = max(self._min_run_s.get(task.message.name, 0.0), age_s)
+
+    def central_times(self, task: OffloadCandidate) -> CentralTimes:
+        """Return the expected times at the center. Without a measurement, the site's run time is assumed."""
+        min_run_s = self._min_run_s.get(task.message.name, 0.0)
+        min_pace_s = self._min_pace_s.get(task.line, 0.0)
         local_run_s = self.local_run_s(task) or 0.0
-        measured_run_s = self._central_run_s[task.message.name].get()
-        pace_s = self._pace_s[task.queue].get()
+        measured_run_s = self.central_run_s(task)
+        pace_s = self._pace_of(task).get()
         if pace_s is None:
             pace_s = measured_run_s or local_run_s
         return CentralTimes(measured_run_s or max(min_run_s, local_run_s), max(min_pace_s, pace_s))
+
+    def _pace_of(self, task: OffloadCandidate) -> _Average:
+        return self._pace_s[task.queue, limit_of(task.limit_key)]
 
     def avoid(self, task: OffloadCandidate, reason: str, seconds: float) -> None:
         """Keep all tasks with this task's name at the site for a while."""

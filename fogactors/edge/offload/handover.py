@@ -144,7 +144,7 @@ class Handover:
         """Whether the center has had the task for so long that it may be stuck."""
         if self.accepted_at is None:
             return False
-        run_s = self.task.message.time_limit or 4 * self._site.estimates.central_times(self.task).run_s
+        run_s = self.task.message.time_limit or 4 * (self._site.estimates.central_run_s(self.task) or 0)
         return loop_time() > self.accepted_at + OVERDUE_S + run_s
 
     def as_central_task(self) -> CentralTask | None:
@@ -221,7 +221,8 @@ class Handover:
                 await self._depart()
             item = site.sender.item_of(self.location.saved_at, message, parcel, is_resent=is_resent)
             site.traffic.add_request(size)
-            offer = OfferRequest(self.task.queue, item, self._decision.max_queued or 0, payload_bytes)
+            max_queued = self._decision.max_queued or 0
+            offer = OfferRequest(self.task.queue, item, max_queued, payload_bytes, self.task.limit_key)
             return await site.uplink.request(offer, Quote)
 
     async def _require_worker(self) -> None:
@@ -342,6 +343,7 @@ class Handover:
         site = self._site
         task_id = self.task.message.id
         site.counts["offloaded"] += 1
+        self.task.was_offloaded = True
         site.inbox.await_results([task_id])
         note = f"{OFFLOADED} as {scoped(task_id, site.uplink.name)}, because {self._decision.reason}"
         site.explain(self.task, note, CENTER)
@@ -362,7 +364,7 @@ class Handover:
         if self._has_released_key:
             key = scoped_key(self.task.service, message)
             await UniqueStore(self._site.store).renew(key, message.id, 0, lock_s(message, 0), 0, may_acquire=True)
-        await self.location.requeue()
+        await self.location.requeue(may_have_run=False)
 
     async def _conclude(self) -> None:
         site = self._site

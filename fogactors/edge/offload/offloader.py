@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import suppress
 from datetime import datetime
 from itertools import groupby
@@ -15,8 +15,8 @@ from msgspec import msgpack
 
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.inbox import SiteInbox
-from fogactors.edge.offload.estimates import CentralTask
 from fogactors.edge.offload.handover import KIND, OVERDUE_S, STATUS_S, Handover, OffloadContext, SavedHandover
+from fogactors.edge.offload.limited import LimitedTasks
 from fogactors.edge.offload.ownership import HandoverEvent, HandoverStage
 from fogactors.edge.offload.policy import TOO_LARGE, Conditions, Decision, decide
 from fogactors.edge.offload.quotes import QUOTE_S, DailyTraffic, Quotes, RecentProblem
@@ -42,15 +42,16 @@ SCAN_S: Final = 0.02
 """The minimum interval between scans of the queues, in seconds. A free worker receives a task before the scan."""
 SCAN_PAUSE_FACTOR: Final = 20
 """The ratio of the pause after a scan to the duration of that scan. It limits the CPU time that scans use."""
+LIMITS_SCAN_S: Final = 0.1
+MAX_LIMITS_SCAN_S: Final = 1.0
+"""The range of the interval between scans of the fair queues while they have eligible tasks, in seconds."""
 CHECK_S: Final = 0.2
 """The interval at which the site checks whether its offloaded tasks have finished, in seconds."""
 IDLE_WORKER_S: Final = 1.0
 """The time in seconds that a task waits for an idle worker, because the worker may be starting."""
 MAX_TASKS: Final = 1000
 """The maximum number of unfinished offloaded tasks."""
-
-CentralTasks = defaultdict[str, list[CentralTask]]
-"""The unfinished tasks at the center, by queue."""
+OFFLINE: Final = Decision("the uplink was down")
 
 
 class Offloader:
@@ -74,6 +75,12 @@ class Offloader:
         self._handovers: dict[str, Handover] = {}
         self._unstarted: list[Handover] = []
         """The handovers that `run` must start. anyio cannot start a task in a protocol callback."""
+        self._limited = LimitedTasks(local.store, journal)
+        self._acknowledged: dict[OffloadCandidate, float] = {}
+        """The time for which a worker held each task that may have been moved to a fair queue, in seconds."""
+        entries = journal.entries.pop(KIND, {})
+        self._saved = {key: msgpack.decode(value, type=SavedHandover) for key, (_, value) in entries.items()}
+        """The handovers from before a restart whose messages have not been found yet."""
 
         inbox.on_result = self._on_result
         backlog.broker.on_create = self._observe
@@ -107,6 +114,7 @@ class Offloader:
         try:
             async with anyio.create_task_group() as self._tasks:
                 self._tasks.start_soon(self._follow)
+                self._tasks.start_soon(self._watch_limits)
                 if history is not None:
                     self._tasks.start_soon(history.run)
                 await self._watch_broker()
@@ -130,21 +138,14 @@ class Offloader:
 
     def acknowledged(self, queue: MemoryQueue, stored: StoredMessage, held_s: float) -> None:
         """Record the processing time of a message that a local worker has acknowledged."""
-        site = self._site
-        site.estimates.slot_freed(service_of(queue.name), held_s)
+        self._site.estimates.slot_freed(service_of(queue.name), held_s)
         task = candidate_in(queue, stored)
         if task is None or not self._is_due(task) or self._is_too_large(task):
             return
-
-        site.estimates.ran_locally(task, held_s)
-        site.counts["kept"] += 1
-        if task.decision:
-            reason = task.decision.reason
-        elif not site.uplink.is_connected and self._backlog.age_s(stored.saved_at) - held_s > CHECK_S:
-            reason = "the uplink was down"
-        else:
-            reason = "a slot was free"
-        site.explain(task, f"kept at the site, because {reason}")
+        has_waited = self._backlog.age_s(stored.saved_at) - held_s > CHECK_S
+        if task.decision is None and has_waited and not self._site.uplink.is_connected:
+            task.decision = OFFLINE
+        self._acknowledged[task] = held_s
 
     def _observe(self, queue: MemoryQueue) -> None:
         has_tasks = queue.name.startswith(WORK_PREFIX) and not is_backup_queue(queue.name)
@@ -173,7 +174,6 @@ class Offloader:
     def _scan(self, queues: list[MemoryQueue]) -> bool:
         """Evaluate a service's tasks in the order in which they would start. Return whether any task is waiting."""
         estimates = self._site.estimates
-        central_tasks = self._central_tasks()
         slots = sum(queue.unsettled - queue.withdrawn for queue in queues)
         messages = [
             (queue, stored) for queue in queues if queue.name not in self._paused for stored in queue.in_memory()
@@ -186,7 +186,7 @@ class Offloader:
                 is_waiting = True
                 has_waited = loop_time() - task.seen_at >= SCAN_S
                 if has_waited and (slots > 0 or estimates.stalled_s(task) >= IDLE_WORKER_S):
-                    decision = self._evaluate(task, estimates.slot_wait_s(task, ahead, slots), central_tasks)
+                    decision = self._evaluate(task, estimates.slot_wait_s(task, ahead, slots))
                     if decision is not None and self._withdraw(task, BrokerLocation(queue, stored), decision):
                         continue
             ahead += 1
@@ -200,21 +200,94 @@ class Offloader:
 
     def _restore(self) -> None:
         """Withdraw the tasks that the center owned before a restart."""
-        journal = self._site.journal
-        entries = journal.entries.pop(KIND, {})
-        saved = {key: msgpack.decode(value, type=SavedHandover) for key, (_, value) in entries.items()}
         for queue in self._queues():
             for stored in list(queue.in_memory()):
                 location = BrokerLocation(queue, stored)
-                task = candidate_in(queue, stored) if location.key in saved else None
+                task = candidate_in(queue, stored) if location.key in self._saved else None
                 if task is not None and queue.withdraw(stored):
-                    self._add(Handover.restore(self._site, task, location, saved.pop(location.key)))
-        for key in saved:  # The site has run without its uplink, or the queue was deleted.
-            journal.drop(KIND, key)
+                    self._add(Handover.restore(self._site, task, location, self._saved.pop(location.key)))
+
+    # -- the fair queues
+
+    async def _watch_limits(self) -> None:
+        review_at = 0.0
+        while True:
+            started = loop_time()
+            with suppress(StoreError):
+                await self._restore_limited()
+                await self._sort_acknowledged()
+                if loop_time() >= review_at:
+                    review_at = loop_time() + QUOTE_S
+                    for task in await self._limited.take_finished():
+                        self._count_kept(task)
+                if self._limited.may_have_tasks:
+                    await self._scan_limited()
+            # The duration includes waits for the disk, which use no CPU time, so the pause has an upper bound.
+            pause_s = min(SCAN_PAUSE_FACTOR * (loop_time() - started), MAX_LIMITS_SCAN_S)
+            await anyio.sleep(max(LIMITS_SCAN_S if self._limited.may_have_tasks else CHECK_S, pause_s))
+
+    async def _sort_acknowledged(self) -> None:
+        """Distinguish the tasks that a worker has run from those that it has only moved to a fair queue."""
+        acknowledged = list(self._acknowledged)
+        for task in await self._limited.adopt(acknowledged):
+            if not self._limited.is_limited(task):
+                self._site.estimates.ran_locally(task, self._acknowledged[task])
+            self._count_kept(task)
+        for task in acknowledged:
+            del self._acknowledged[task]
+
+    def _count_kept(self, task: OffloadCandidate) -> None:
+        if not task.was_offloaded:
+            reason = "a slot was free" if task.decision is None else task.decision.reason
+            self._site.counts["kept"] += 1
+            self._site.explain(task, f"kept at the site, because {reason}")
+
+    async def _scan_limited(self) -> None:
+        """Evaluate the tasks of each key in the order in which they would start."""
+        estimates = self._site.estimates
+        for line, tasks in await self._limited.lines():
+            ahead = 0
+            for task in tasks:
+                if task is not None and line.run_s is not None:
+                    estimates.ran_locally(task, line.run_s)
+                if task is None or not await self._offload_limited(task, estimates.limit_wait_s(task, ahead, line)):
+                    ahead += 1
+
+    async def _offload_limited(self, task: OffloadCandidate, wait_s: float) -> bool:
+        """Start the handover of a limited task if it should run at the center, and return whether it should."""
+        if loop_time() < task.retry_at or not self._can_hand_over(task):
+            return False
+        if not self._site.uplink.is_connected:
+            task.decision = OFFLINE
+            return False
+        decision = self._evaluate(task, wait_s)
+        if decision is None:
+            return False
+        location = await self._limited.withdraw(task)
+        if location is None:
+            task.retry_at = math.inf
+            return False
+        self._add(Handover(self._site, task, location, decision))
+        self._start_handovers()
+        return True
+
+    async def _restore_limited(self) -> None:
+        """Continue the handovers that a restart has interrupted, and requeue the tasks that the site still owns."""
+        async for task, location in self._limited.orphans():
+            saved = self._saved.pop(location.key, None)
+            if task is not None and saved is not None:
+                self._add(Handover.restore(self._site, task, location, saved))
+            else:
+                self._site.journal.drop(KIND, location.key)
+                await location.requeue(may_have_run=False)
+        while self._saved:  # The site has run without its uplink, or the queue was deleted.
+            key, _ = self._saved.popitem()
+            self._site.journal.drop(KIND, key)
+        self._start_handovers()
 
     # -- deciding
 
-    def _evaluate(self, task: OffloadCandidate, wait_s: float, central_tasks: CentralTasks) -> Decision | None:
+    def _evaluate(self, task: OffloadCandidate, wait_s: float) -> Decision | None:
         """Return the decision to offload a task that would wait for `wait_s` seconds, or `None` to keep it."""
         site = self._site
         is_too_large = self._is_too_large(task)
@@ -236,7 +309,7 @@ class Offloader:
 
         if is_too_large:
             return TOO_LARGE
-        task.decision = decide(self._conditions(task, budget, wait_s, sending, central_tasks[task.queue]))
+        task.decision = decide(self._conditions(task, budget, wait_s, sending))
         return None if task.decision.max_queued is None else task.decision
 
     def _refusal(self, task: OffloadCandidate) -> str:
@@ -247,12 +320,7 @@ class Offloader:
         return "the center had not replied yet" if quote is None else quote.refusal
 
     def _conditions(
-        self,
-        task: OffloadCandidate,
-        budget: float,
-        wait_s: float,
-        sending: list[OffloadCandidate],
-        central_tasks: list[CentralTask],
+        self, task: OffloadCandidate, budget: float, wait_s: float, sending: list[OffloadCandidate]
     ) -> Conditions:
         """Return the measurements that the policy needs for a task."""
         site = self._site
@@ -264,7 +332,7 @@ class Offloader:
             round_trips += 1
         competing = [other for other in sending if rank_of(other.queue) <= rank_of(task.queue)]
         quote = site.quotes.get(task)
-        central = site.estimates.central_times(task, central_tasks)
+        central = site.estimates.central_times(task)
 
         return Conditions(
             size=task.size,
@@ -280,13 +348,6 @@ class Offloader:
             # Concurrent uploads share the link, so a small upload finishes before a large one.
             uploading=sum(min(other.size, task.size) for other in competing),
         )
-
-    def _central_tasks(self) -> CentralTasks:
-        central_tasks: CentralTasks = defaultdict(list)
-        for handover in self._handovers.values():
-            if central := handover.as_central_task():
-                central_tasks[central.task.queue].append(central)
-        return central_tasks
 
     def _is_due(self, task: OffloadCandidate) -> bool:
         not_before = task.message.not_before
@@ -328,6 +389,11 @@ class Offloader:
     async def _hand_over(self, handover: Handover) -> None:
         await handover.run()
         del self._handovers[handover.task.message.id]
+        self._measure_unfinished()
+
+    def _measure_unfinished(self) -> None:
+        unfinished = [handover.as_central_task() for handover in self._handovers.values()]
+        self._site.estimates.set_unfinished(filter(None, unfinished))
 
     def _on_result(self, result: TaskResult) -> None:
         handover = self._handovers.get(result.task_id)
@@ -339,6 +405,7 @@ class Offloader:
         workers_at = 0.0
         statuses_at = 0.0
         while True:
+            self._measure_unfinished()
             with suppress(StoreError):
                 if loop_time() >= workers_at:
                     await self._read_workers()

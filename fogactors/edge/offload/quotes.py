@@ -23,6 +23,7 @@ REFUSED_S: Final = 10.0
 DAY_S: Final = 86_400
 REQUEST_BYTES: Final = 600
 """The approximate traffic of a request and its reply in bytes, excluding their content."""
+MAX_QUOTES: Final = 10_000
 MAX_PROBLEM_LENGTH: Final = 1000
 
 
@@ -69,45 +70,48 @@ class DailyTraffic:
 
 
 class Quotes:
-    """The latest quote for each central queue."""
+    """The latest quote for each line of tasks at the center."""
 
     def __init__(self, uplink: Uplink, traffic: DailyTraffic, problem: RecentProblem) -> None:
         self._uplink = uplink
         self._traffic = traffic
         self._problem = problem
-        self._quotes: dict[str, tuple[Quote, float]] = {}
+        self._quotes: dict[tuple[str, str], tuple[Quote, float]] = {}
         """Each quote and its expiry time."""
-        self._renewing: set[str] = set()
+        self._renewing: set[tuple[str, str]] = set()
 
     def get(self, task: OffloadCandidate) -> Quote | None:
-        """Return the latest quote for a task's queue, even if it has expired."""
-        quote, _ = self._quotes.get(task.queue, (None, 0.0))
+        """Return the latest quote for a task's line, even if it has expired."""
+        quote, _ = self._quotes.get(task.line, (None, 0.0))
         return quote
 
     def is_fresh(self, task: OffloadCandidate) -> bool:
-        _, expires = self._quotes.get(task.queue, (None, -math.inf))
+        _, expires = self._quotes.get(task.line, (None, -math.inf))
         return loop_time() <= expires
 
     def put(self, task: OffloadCandidate, quote: Quote) -> None:
+        if len(self._quotes) >= MAX_QUOTES:
+            self._quotes.clear()
         ttl_s = REFUSED_S if quote.refusal else QUOTE_S
-        self._quotes[task.queue] = (quote, loop_time() + ttl_s)
+        self._quotes[task.line] = (quote, loop_time() + ttl_s)
 
     def renew_soon(self, task: OffloadCandidate, tasks: TaskGroup) -> None:
         """Request a quote in the background, unless the latest one is fresh."""
-        if not self.is_fresh(task) and task.queue not in self._renewing:
-            self._renewing.add(task.queue)
+        if not self.is_fresh(task) and task.line not in self._renewing:
+            self._renewing.add(task.line)
             tasks.start_soon(self.renew, task)
 
     async def renew(self, task: OffloadCandidate) -> Quote:
         """Request a quote. An error is returned as a refusal."""
         self._traffic.add_request()
+        request = OfferRequest(task.queue, limit_key=task.limit_key)
         try:
-            quote: Quote = await self._uplink.request(OfferRequest(task.queue), Quote)
+            quote: Quote = await self._uplink.request(request, Quote)
         except FogError as error:
             quote = Quote(refusal=str(error))
             if isinstance(error, AccessRefused):
                 self._problem.report(error)
         finally:
-            self._renewing.discard(task.queue)
+            self._renewing.discard(task.line)
         self.put(task, quote)
         return quote

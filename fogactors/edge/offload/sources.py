@@ -38,8 +38,12 @@ class MessageLocation(Protocol):
         """Ensure that the message can be found and withdrawn again after a restart."""
         ...
 
-    async def requeue(self) -> None:
-        """Return the message to its position. Raises `StoreError`."""
+    async def requeue(self, *, may_have_run: bool) -> None:
+        """Return the message to its position. With `may_have_run`, a worker first checks for a result.
+
+        Raises:
+            StoreError: The store has rejected the change.
+        """
         ...
 
     async def remove(self) -> None:
@@ -53,18 +57,22 @@ class OffloadCandidate:
 
     Attributes:
         size: The size of the message and its payloads, in bytes.
+        limit_key: The key of the task's fair queue, or an empty string if the task is in the broker.
         seen_at: The time at which the offloader first observed the task.
         retry_at: The earliest time at which offloading may be retried after a failure.
         decision: The latest decision about the task.
+        was_offloaded: Whether the center has accepted the task.
     """
 
     message: TaskMessage
     queue: str
     size: int
     has_payloads: bool
+    limit_key: str = ""
     seen_at: float = field(default_factory=loop_time)
     retry_at: float = 0.0
     decision: Decision | None = None
+    was_offloaded: bool = False
 
     @classmethod
     def parse(cls, queue: str, body: bytes, content_type: str) -> OffloadCandidate | None:
@@ -81,6 +89,11 @@ class OffloadCandidate:
     @property
     def service(self) -> str:
         return service_of(self.queue)
+
+    @property
+    def line(self) -> tuple[str, str]:
+        """The queue and the fair queue in which the task waits, at the site as well as at the center."""
+        return self.queue, self.limit_key
 
 
 def service_of(queue: str) -> str:
@@ -115,7 +128,8 @@ class BrokerLocation:
         if self.queue.log is not None:  # After a restart, a delivered message is in memory.
             self.queue.log.delivered(self.stored)
 
-    async def requeue(self) -> None:
+    async def requeue(self, *, may_have_run: bool) -> None:
+        self.stored.was_released |= may_have_run
         self.queue.settle_withdrawn(self.stored, is_done=False)
 
     async def remove(self) -> None:

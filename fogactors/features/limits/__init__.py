@@ -8,6 +8,7 @@ the store, in one list per key, as they do in Temporal and Hatchet:
                                   +--> a backup queue, in case the store loses its data
 
 `hooks` moves tasks and enforces their permits, `claims` delivers them to the executor, `backups` protects them, and
-`backlogs` reports them. `store` describes the data, and `lua/exchange.lua` makes the decisions. `unique` and
-`unique_store` implement unique tasks. The options themselves are parsed in `fogactors.tasks.limit`.
+`backlogs` reports them. `store` describes the data, and `lua/exchange.lua` makes the decisions. `waiting` lets an edge
+site offload them. `unique` and `unique_store` implement unique tasks. The options themselves are parsed in
+`fogactors.tasks.limit`.
 """
