@@ -136,7 +136,7 @@ class SiteInbox:
 
     Attributes:
         errors: The error that is delaying each kind of traffic, by description.
-        on_result: A function that receives each of the center's results before it is stored, and may set its TTL.
+        on_result: A function that returns whether to store a result from the center. It may set the result's TTL.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class SiteInbox:
         management: SiteManagement,
     ) -> None:
         self.errors: dict[str, FogError] = {}
-        self.on_result: Callable[[TaskResult], None] = lambda _: None
+        self.on_result: Callable[[TaskResult], bool] = lambda _: True
         self._uplink = uplink
         self._journal = journal
         self._services = sorted(services)
@@ -218,6 +218,10 @@ class SiteInbox:
                 self._new_results.append(task_id)
                 self._must_poll.set()
             self._awaited[task_id] = loop_time()
+
+    def forget_result(self, task_id: str) -> None:
+        """Ignore the result of a central task, even if it is already being downloaded."""
+        self._awaited.pop(task_id, None)
 
     async def statuses(self) -> list[tuple[Ticket, bytes]]:
         """Return the statuses of the commands that are being downloaded, and of the oldest ones that workers hold."""
@@ -350,17 +354,22 @@ class SiteInbox:
         try:
             if parcel is None:  # Record that the task has finished, so that its handle raises `ResultExpired`.
                 result = TaskResult(task_id=task_id, name="", state="expired", finished=self._store.clock.now())
-                await self._store.record(result, ttl_s=0)
             else:
                 result = await self._download_result(task_id, parcel)
                 result.result_ttl = None
-                self.on_result(result)
-                await self._store.record(result, ttl_s=self._settings.store.result_ttl_s)
+            if task_id in self._awaited and self.on_result(result):
+                await self._record_result(result, is_expired=parcel is None)
             self.errors.pop("save a result", None)
         except FogError as error:
             self.errors["save a result"] = error
             await anyio.sleep(RETRY_S)
         self._awaited.pop(task_id, None)  # After an error, the client's next lookup requests the result again.
+
+    async def _record_result(self, result: TaskResult, *, is_expired: bool) -> None:
+        if is_expired:
+            await self._store.record(replace(result, result_ttl=None), ttl_s=0)
+        else:
+            await self._store.record(result, ttl_s=self._settings.store.result_ttl_s)
 
     async def _download_result(self, task_id: str, parcel: Parcel) -> TaskResult:
         try:

@@ -121,6 +121,7 @@ class _CommonOptions(TypedDict, total=False):
     unique_until: UniqueUntil | None
     result_ttl: Duration | None
     offload: bool
+    repeatable: bool
 
 
 class DefinitionOptions(_CommonOptions, total=False):
@@ -173,9 +174,10 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     unique_until: UniqueUntil | None = None
     result_ttl: float | None = None
     offload: bool = False
+    repeatable: bool = False
 
     def __post_init__(self) -> None:
-        for field in ("discard_expired", "offload"):
+        for field in ("discard_expired", "offload", "repeatable"):
             value = getattr(self, field)
             if value not in (True, False, None):
                 raise TaskDefinitionError(f"{field} must be True or False, not {value!r}")
@@ -253,6 +255,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             "result_ttl": self.result_ttl,
             "discard_expired": bool(self.discard_expired),
             "offload": bool(self.offload) and self.on is None,
+            "repeatable": bool(self.repeatable),
         }
 
 
@@ -548,6 +551,7 @@ class TaskDef(Generic[P, R]):
                 `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
             offload: Whether a busy edge site may send the task to the center, if it would finish sooner there. This has
                 no effect elsewhere, on a step of a flow, or together with `on`.
+            repeatable: Whether an edge site may run an offloaded task again if the center is silent, late or fails.
 
         Returns:
             A new task object with the same function and name.
@@ -1030,6 +1034,8 @@ class TaskDecorator:
                 `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
             offload: Whether a busy edge site may send the task to the center, if it would finish sooner there. This has
                 no effect elsewhere, on a step of a flow, or together with `on`.
+            repeatable: Whether the task is safe to run twice, even concurrently. If it has been offloaded and the
+                center is silent, late or fails, the site then runs it too, and keeps the first outcome.
             registry: The registry to add the task to. Defaults to the decorator's registry.
 
         Returns:

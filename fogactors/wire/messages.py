@@ -164,6 +164,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         site: The edge site that submitted the task, as verified by its gateway.
         must_register: Whether the task waits until the store can record its start, because it may restart the machine.
         offload: Whether an edge site may send the task to the center. It is cleared once the task has started.
+        repeatable: Whether the site may also run the task itself after it has offloaded it.
         offload_ticket: The gateway's proof that `site` has offloaded the task. See `fogactors.edge.offload.messages`.
         result_channel: A secret notification channel of the submitter. A worker may publish the result there, which
             saves the submitter a request.
@@ -217,6 +218,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     long_time_limit: Seconds | None = None
     offload_ticket: Text | None = None
     discard_expired: bool = False
+    repeatable: bool = False
 
     @property
     def may_be_duplicate(self) -> bool:

@@ -48,6 +48,8 @@ BUGS = {
     "delete-shared-payload": Bug("entry.count = math.max(0, entry.count - 1)", "entry.count = 0"),
     "forward-without-confirm": Bug("if errors is None or errors[index]:", "if errors and errors[index]:"),
     "forget-offloaded-task": Bug("        self._restore()\n", ""),
+    "reclaim-any-task": Bug("= REPEATABLE if self._is_repeatable else EXCLUSIVE", "= REPEATABLE"),
+    "never-reclaim": Bug("= REPEATABLE if self._is_repeatable else EXCLUSIVE", "= EXCLUSIVE"),
     "start-twice": Bug('if state == "claimed" or not is_once:', "if True:"),
     "timer-behind-messages": Bug("self._yield_to_timer(message.sent_ms, index)", "pass"),
     "timer-before-backlog": Bug("if outage.is_active or was_stalled or", "if"),

@@ -119,6 +119,13 @@ class Estimates:
             wait_s = max(0.0, result.started.timestamp() - quote.unix_time)
             self._pace_of(task).add(wait_s / (quote.queued + 1))
 
+    def was_abandoned(self, unfinished: CentralTask) -> None:
+        """Record that the site has stopped waiting for the center. The task's age is the only available measurement."""
+        if unfinished.queued:
+            self._pace_of(unfinished.task).add(unfinished.age_s / (unfinished.queued + 1))
+        else:
+            self._central_run_s[unfinished.task.message.name].add(unfinished.age_s)
+
     def central_run_s(self, task: OffloadCandidate) -> float | None:
         return self._central_run_s[task.message.name].get()
 

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from fogactors.edge.files import HOLD_S
 from fogactors.edge.inbox import SiteInbox
 from fogactors.edge.offload.estimates import FORGET_S, CentralTask, Estimates
-from fogactors.edge.offload.ownership import EXCLUSIVE, HandoverAction, HandoverEvent, HandoverStage
+from fogactors.edge.offload.ownership import EXCLUSIVE, REPEATABLE, HandoverAction, HandoverEvent, HandoverStage
 from fogactors.edge.offload.policy import MAX_QUEUED, TOO_LARGE, Decision
 from fogactors.edge.offload.quotes import QUOTE_S, REFUSED_S, DailyTraffic, Quotes, RecentProblem
 from fogactors.edge.offload.sources import MessageLocation, OffloadCandidate
-from fogactors.edge.protocol import OfferRequest, Quote, is_permanent, rank_of
+from fogactors.edge.protocol import STORE_BYTES_PER_S, OfferRequest, Quote, is_permanent, rank_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.journal import Journal
@@ -36,14 +36,16 @@ from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import total_size
 from fogactors.tasks.requests import CENTER, OFFLOADED, HeldTaskStatus
 from fogactors.util.clock import loop_time
-from fogactors.wire.calls import error_info
+from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import encode
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import ErrorInfo, TaskResult
-from fogactors.wire.operations import Parcel
 
 OVERDUE_S: Final = 600.0
 """The age in seconds after which an unfinished task may be stuck. It then no longer affects the estimates."""
+LATE_FACTOR: Final = 2
+LATE_S: Final = 2.0
+"""The center is late after `LATE_FACTOR` times the expected duration, plus `LATE_S` seconds."""
 RETRY_S: Final = 2.0
 STATUS_S: Final = 10.0
 """The TTL of the status that the site reports for an offloaded task, in seconds."""
@@ -58,6 +60,7 @@ class SavedHandover(Struct, frozen=True, array_like=True):
 
     is_accepted: bool
     reason: str
+    is_repeatable: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -105,11 +108,16 @@ class Handover:
         self._site = site
         self._decision = decision
         self._rank = rank_of(task.queue)
-        self._transitions = EXCLUSIVE
+        self._is_repeatable = task.message.repeatable and decision is not TOO_LARGE
         self._actions: deque[HandoverAction] = deque()
         self._working: anyio.CancelScope | None = None
 
         self._is_sending = True
+        self._started_at = loop_time()
+        self._late_at = math.inf
+        self._reason = ""
+        """The reason for the latest transition, for the history."""
+        self._is_reclaimed = False
         self._has_released_key = False
         self._error: ErrorInfo | None = None
         self._quote: Quote | None = None
@@ -125,6 +133,9 @@ class Handover:
         handover.stage = HandoverStage.ACCEPTED if saved.is_accepted else HandoverStage.OFFERED
         handover.accepted_at = loop_time() if saved.is_accepted else None
         handover._is_sending = False
+        handover._is_repeatable = saved.is_repeatable
+        handover._has_released_key = task.message.unique_until == "started"
+        handover.notify(HandoverEvent.LATE, "the site had restarted")
         return handover
 
     # -- the state
@@ -142,10 +153,15 @@ class Handover:
     @property
     def is_overdue(self) -> bool:
         """Whether the center has had the task for so long that it may be stuck."""
-        if self.accepted_at is None:
+        if self.accepted_at is None or not self.is_at_center:
             return False
         run_s = self.task.message.time_limit or 4 * (self._site.estimates.central_run_s(self.task) or 0)
         return loop_time() > self.accepted_at + OVERDUE_S + run_s
+
+    @property
+    def awaits_result(self) -> bool:
+        """Whether the site still wants the center's result."""
+        return self.accepted_at is not None and self.stage is not HandoverStage.CLOSED
 
     def as_central_task(self) -> CentralTask | None:
         """Return the progress of the task at the center, if it is relevant to the estimates."""
@@ -165,23 +181,41 @@ class Handover:
 
     # -- events
 
-    def notify(self, event: HandoverEvent) -> None:
+    def notify(self, event: HandoverEvent, reason: str = "") -> None:
         """Apply an event from outside `run`. If the stage changes, interrupt the work of the previous stage."""
-        if self._apply(event) and self._working is not None:
+        if self._apply(event, reason) and self._working is not None:
             self._working.cancel()
 
-    def receive(self, result: TaskResult) -> None:
-        """Handle the center's result, before it is stored at the site."""
-        result.result_ttl = self.task.message.result_ttl
-        self._central_result = result
+    def check_time(self) -> None:
+        """Apply the events that follow from the time and the state of the uplink."""
+        now = loop_time()
+        if not self._site.uplink.is_connected:
+            self.notify(HandoverEvent.LATE, "the uplink was down")
+        elif now >= self._late_at:
+            self.notify(HandoverEvent.LATE, "the center was late")
+        if now >= self._started_at + OVERDUE_S:
+            self.notify(HandoverEvent.OVERDUE)
+
+    def receive(self, result: TaskResult) -> bool:
+        """Handle the center's result, and return whether the site must store it."""
         self._site.traffic.add_request(total_size(bytes(result.value or b"")))
         self._site.estimates.ran_centrally(self.task, result, self._quote)
+        was_cancelled = result.state == "cancelled" and result.code != "replaced"
+        if self._is_repeatable and result.state != "succeeded" and not was_cancelled:
+            detail = f" ({brief(result.error)})" if result.error else ""
+            self.notify(HandoverEvent.FAILED, f"its state at the center was {result.state}{detail}")
+            return False
+        result.result_ttl = self.task.message.result_ttl
+        self._central_result = result
+        return True
 
-    def _apply(self, event: HandoverEvent) -> bool:
-        step = self._transitions.get((self.stage, event))
+    def _apply(self, event: HandoverEvent, reason: str = "") -> bool:
+        transitions = REPEATABLE if self._is_repeatable else EXCLUSIVE
+        step = transitions.get((self.stage, event))
         if step is None:
             return False
         self.stage = step.stage
+        self._reason = reason
         self._actions.extend(step.actions)
         return True
 
@@ -190,7 +224,7 @@ class Handover:
         await self._perform_actions()
         while self.stage is not HandoverStage.CLOSED:
             with anyio.CancelScope() as self._working:
-                if self.stage is HandoverStage.ACCEPTED:
+                if self.stage in (HandoverStage.ACCEPTED, HandoverStage.RECLAIMED):
                     await anyio.sleep_forever()
                 await self._try_offer()
             await self._perform_actions()
@@ -214,16 +248,33 @@ class Handover:
             await self._require_worker()
             await self._require_unfinished()
 
-        parcel, payload_bytes = await self._upload(math.inf if is_resent else self._decision.local_s)
-        size = len(parcel) if isinstance(parcel, bytes) else 0
-        async with site.uplink.window.sending(size, self._rank):
-            if not is_resent:
-                await self._depart()
-            item = site.sender.item_of(self.location.saved_at, message, parcel, is_resent=is_resent)
-            site.traffic.add_request(size)
-            max_queued = self._decision.max_queued or 0
-            offer = OfferRequest(self.task.queue, item, max_queued, payload_bytes, self.task.limit_key)
-            return await site.uplink.request(offer, Quote)
+        # The timeout is based on the task's estimated completion time at the site.
+        local_s = math.inf if is_resent else self._decision.local_s
+        with anyio.move_on_after(2 * local_s + 10 * site.uplink.window.base_s + QUOTE_S) as uploading:
+            async with site.forced_uploads if local_s == math.inf else nullcontext():
+                parcel, payload_bytes = await site.uplink.pack(self._body(), self._rank, site.traffic.add_request)
+            size = len(parcel) if isinstance(parcel, bytes) else 0
+            async with site.uplink.window.sending(size, self._rank):
+                uploading.deadline = math.inf
+                if not is_resent:
+                    await self._depart()
+                item = site.sender.item_of(self.location.saved_at, message, parcel, is_resent=is_resent)
+                site.traffic.add_request(size)
+                max_queued = self._decision.max_queued or 0
+                offer = OfferRequest(self.task.queue, item, max_queued, payload_bytes, self.task.limit_key)
+                self._expect_within(payload_bytes / STORE_BYTES_PER_S)
+                return await site.uplink.request(offer, Quote)
+        raise FogError("its upload was slower than expected")
+
+    def _body(self) -> bytes:
+        """Return the message for the center."""
+        message = replace(self.task.message, idempotency_key=None, unique_until=None, offload=False, repeatable=False)
+        message.discard_expired |= self._is_repeatable  # The site reclaims a task that expires at the center.
+        return encode(message)
+
+    def _expect_within(self, seconds: float) -> None:
+        """Set the time at which the center is late, given the time that it is expected to need."""
+        self._late_at = loop_time() + LATE_FACTOR * (seconds + 2 * self._site.uplink.window.base_s) + LATE_S
 
     async def _require_worker(self) -> None:
         """Check that the center can run a task that is too large for the site, whose upload has no timeout."""
@@ -240,17 +291,6 @@ class Handover:
         if await store.result(task_id) or await store.has_cancelled([(task_id, 0)]):
             self.task.retry_at = math.inf
             raise FogError("it had finished or was cancelled")
-
-    async def _upload(self, local_s: float) -> tuple[Parcel, int]:
-        """Call `Uplink.pack`, with a timeout based on the task's estimated completion time at the site."""
-        site = self._site
-        body = encode(replace(self.task.message, idempotency_key=None, unique_until=None, offload=False))
-        timeout_s = 2 * local_s + 10 * site.uplink.window.base_s + QUOTE_S
-        limiter = site.forced_uploads if local_s == math.inf else nullcontext()
-        with anyio.move_on_after(timeout_s):
-            async with limiter:
-                return await site.uplink.pack(body, self._rank, site.traffic.add_request)
-        raise FogError("its upload was slower than expected")
 
     async def _depart(self) -> None:
         """Record on disk that the offer may be sent. If this raises an error, the site still owns the task."""
@@ -276,6 +316,8 @@ class Handover:
         if quote.is_accepted:
             self.accepted_at = loop_time()
             self._quote = quote
+            expected = site.estimates.central_times(self.task)
+            self._expect_within(quote.queued * expected.pace_s + expected.run_s)
             self._apply(HandoverEvent.ACCEPTED)
             return
         self.task.decision = Decision(quote.refusal or f"{quote.queued} tasks were queued at the center")
@@ -293,7 +335,9 @@ class Handover:
             return
         if is_permanent(error) or isinstance(error, PayloadLost):
             self._error = error_info(error)
-            self._apply(HandoverEvent.REJECTED)
+            self._apply(HandoverEvent.REJECTED, f"the center had rejected it: {error}")
+            return
+        if self._apply(HandoverEvent.LATE, str(error)):
             return
 
         if site.uplink.is_connected:
@@ -323,7 +367,9 @@ class Handover:
             case HandoverAction.FAIL:
                 await self._fail()
             case HandoverAction.REQUEUE:
-                await self._requeue()
+                await self._requeue(may_have_run=False)
+            case HandoverAction.RECLAIM:
+                await self._reclaim()
             case HandoverAction.CONCLUDE:
                 await self._conclude()
             case HandoverAction.REMOVE:
@@ -336,7 +382,7 @@ class Handover:
         is_accepted = self.accepted_at is not None
         if not is_accepted:
             self.location.prepare_restore()
-        saved = SavedHandover(is_accepted, self._decision.reason)
+        saved = SavedHandover(is_accepted, self._decision.reason, self._is_repeatable)
         self._site.journal.put(KIND, self.location.key, msgpack.encode(saved))
 
     async def _announce(self) -> None:
@@ -358,21 +404,38 @@ class Handover:
             TaskResult(task_id=message.id, name=message.name, state="failed", error=self._error, finished=now)
         )
 
-    async def _requeue(self) -> None:
+    async def _requeue(self, *, may_have_run: bool) -> None:
         message = self.task.message
         self._site.journal.drop(KIND, self.location.key)
         if self._has_released_key:
             key = scoped_key(self.task.service, message)
             await UniqueStore(self._site.store).renew(key, message.id, 0, lock_s(message, 0), 0, may_acquire=True)
-        await self.location.requeue(may_have_run=False)
+        await self.location.requeue(may_have_run=may_have_run)
+
+    async def _reclaim(self) -> None:
+        site = self._site
+        self._is_reclaimed = True
+        self.task.retry_at = math.inf
+        self.task.decision = Decision(self._reason)
+        if self.accepted_at is None:  # Offer no more tasks until the center replies again.
+            site.quotes.forget(self.task)
+        with suppress(StoreError):
+            await site.store.statuses.update([self.status()._replace(body=b"")], STATUS_S)
+        await self._requeue(may_have_run=True)
+        site.explain(self.task, f"reclaimed by the site, because {self._reason}", CENTER)
 
     async def _conclude(self) -> None:
         site = self._site
         task_id = self.task.message.id
         result = await site.store.result(task_id)
-        if await site.store.has_cancelled([(task_id, 0)]):
+        central = self._central_result
+        if central is None:
             await site.sender.cancel(task_id)
-        if result is not None and site.history is not None:
+            if self._is_reclaimed and site.uplink.is_connected and (unfinished := self.as_central_task()):
+                site.estimates.was_abandoned(unfinished)
+
+        is_central = result is not None and central is not None and result.finished == central.finished
+        if result is not None and site.history is not None and (is_central or not self._is_reclaimed):
             self._add_to_history(site.history, result)
 
     def _add_to_history(self, history: HistoryWriter, result: TaskResult) -> None:

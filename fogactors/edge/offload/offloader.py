@@ -17,7 +17,7 @@ from fogactors.edge.backlog import Backlog
 from fogactors.edge.inbox import SiteInbox
 from fogactors.edge.offload.handover import KIND, OVERDUE_S, STATUS_S, Handover, OffloadContext, SavedHandover
 from fogactors.edge.offload.limited import LimitedTasks
-from fogactors.edge.offload.ownership import HandoverEvent, HandoverStage
+from fogactors.edge.offload.ownership import HandoverEvent
 from fogactors.edge.offload.policy import TOO_LARGE, Conditions, Decision, decide
 from fogactors.edge.offload.quotes import QUOTE_S, DailyTraffic, Quotes, RecentProblem
 from fogactors.edge.offload.sources import BrokerLocation, OffloadCandidate, candidate_in, service_of
@@ -237,7 +237,7 @@ class Offloader:
             del self._acknowledged[task]
 
     def _count_kept(self, task: OffloadCandidate) -> None:
-        if not task.was_offloaded:
+        if not task.was_offloaded:  # A reclaimed task counts only as offloaded.
             reason = "a slot was free" if task.decision is None else task.decision.reason
             self._site.counts["kept"] += 1
             self._site.explain(task, f"kept at the site, because {reason}")
@@ -387,18 +387,19 @@ class Offloader:
             self._tasks.start_soon(self._hand_over, self._unstarted.pop(0))
 
     async def _hand_over(self, handover: Handover) -> None:
+        task_id = handover.task.message.id
         await handover.run()
-        del self._handovers[handover.task.message.id]
+        del self._handovers[task_id]
+        self._site.inbox.forget_result(task_id)
         self._measure_unfinished()
 
     def _measure_unfinished(self) -> None:
         unfinished = [handover.as_central_task() for handover in self._handovers.values()]
         self._site.estimates.set_unfinished(filter(None, unfinished))
 
-    def _on_result(self, result: TaskResult) -> None:
+    def _on_result(self, result: TaskResult) -> bool:
         handover = self._handovers.get(result.task_id)
-        if handover is not None:
-            handover.receive(result)
+        return handover is None or handover.receive(result)
 
     async def _follow(self) -> None:
         """Detect results and cancellations, and read the state of the site's workers."""
@@ -425,8 +426,9 @@ class Offloader:
         for task_id in finished + expired:
             handovers[task_id].task.retry_at = math.inf
             handovers[task_id].notify(HandoverEvent.FINISHED)
-        accepted = [task_id for task_id, handover in handovers.items() if handover.stage is HandoverStage.ACCEPTED]
-        self._site.inbox.await_results(accepted)
+        for handover in handovers.values():
+            handover.check_time()
+        self._site.inbox.await_results(task_id for task_id, handover in handovers.items() if handover.awaits_result)
 
     async def _write_statuses(self) -> None:
         statuses = [handover.status() for handover in self._handovers.values() if handover.is_at_center]

@@ -8,6 +8,10 @@ receives it:
 | `UPLOADING` | The site | The message returns to its position in the queue. |
 | `OFFERED` | The center | The site repeats the offer, which the center must accept. |
 | `ACCEPTED` | The center | The site continues to wait for the result. |
+
+A task with `repeatable=True` may have two owners. If the center is silent or late, the site *reclaims* the task: it
+requeues the message, but still accepts the center's result. The first outcome in the site's store wins, and the other
+run is discarded. This is a *hedged request*, from Dean and Barroso, "The Tail at Scale" (2013).
 """
 
 from __future__ import annotations
@@ -24,6 +28,8 @@ class HandoverStage(Enum):
     OFFERED = auto()
     """The offer may have reached the center."""
     ACCEPTED = auto()
+    RECLAIMED = auto()
+    """Both the site and the center may run the task."""
     CLOSED = auto()
 
 
@@ -37,6 +43,12 @@ class HandoverEvent(Enum):
     ACCEPTED = auto()
     REJECTED = auto()
     """The offer has failed with a permanent error."""
+    LATE = auto()
+    """The center's reply or result has not arrived in time, or the uplink is down."""
+    FAILED = auto()
+    """The center reports that the task has failed or expired."""
+    OVERDUE = auto()
+    """The task has been unfinished for so long that it may be stuck."""
     FINISHED = auto()
     """The site's store has the task's outcome."""
 
@@ -52,8 +64,10 @@ class HandoverAction(Enum):
     """Record the error of the offer as the task's outcome."""
     REQUEUE = auto()
     """Return the message to the site's workers."""
+    RECLAIM = auto()
+    """Return the message to the site's workers, although the center may have run the task."""
     CONCLUDE = auto()
-    """Add the outcome to the history. If it did not come from the center, cancel the task there."""
+    """Add the outcome to the history, unless a local worker has. If the center may still run the task, cancel it."""
     REMOVE = auto()
     """Remove the message."""
 
@@ -83,3 +97,16 @@ EXCLUSIVE: Final[Transitions] = {
     (_Stage.OFFERED, _Event.FINISHED): HandoverStep(_Stage.CLOSED, (_Action.CONCLUDE, _Action.REMOVE)),
     (_Stage.ACCEPTED, _Event.FINISHED): HandoverStep(_Stage.CLOSED, (_Action.CONCLUDE, _Action.REMOVE)),
 }
+"""The transitions of a task that must have one owner."""
+
+REPEATABLE: Final[Transitions] = {
+    **EXCLUSIVE,
+    (_Stage.OFFERED, _Event.LATE): HandoverStep(_Stage.RECLAIMED, (_Action.RECLAIM,)),
+    (_Stage.OFFERED, _Event.REJECTED): HandoverStep(_Stage.CLOSED, (_Action.RECLAIM,)),
+    (_Stage.ACCEPTED, _Event.LATE): HandoverStep(_Stage.RECLAIMED, (_Action.RECLAIM,)),
+    (_Stage.ACCEPTED, _Event.FAILED): HandoverStep(_Stage.CLOSED, (_Action.RECLAIM,)),
+    (_Stage.RECLAIMED, _Event.FAILED): HandoverStep(_Stage.CLOSED, ()),
+    (_Stage.RECLAIMED, _Event.OVERDUE): HandoverStep(_Stage.CLOSED, ()),
+    (_Stage.RECLAIMED, _Event.FINISHED): HandoverStep(_Stage.CLOSED, (_Action.CONCLUDE,)),
+}
+"""The transitions of a task that is safe to repeat."""

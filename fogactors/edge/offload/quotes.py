@@ -95,6 +95,9 @@ class Quotes:
         ttl_s = REFUSED_S if quote.refusal else QUOTE_S
         self._quotes[task.line] = (quote, loop_time() + ttl_s)
 
+    def forget(self, task: OffloadCandidate) -> None:
+        self._quotes.pop(task.line, None)
+
     def renew_soon(self, task: OffloadCandidate, tasks: TaskGroup) -> None:
         """Request a quote in the background, unless the latest one is fresh."""
         if not self.is_fresh(task) and task.line not in self._renewing:

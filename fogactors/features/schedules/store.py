@@ -65,6 +65,7 @@ class ScheduledTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     deadline_s: float | None = None
     discard_expired: bool = False
     offload: bool = False
+    repeatable: bool = False
 
 
 class Definition(Struct, frozen=True, kw_only=True, omit_defaults=True):

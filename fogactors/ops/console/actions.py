@@ -386,5 +386,6 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
             result_ttl=task.result_ttl,
             discard_expired=task.discard_expired,
             offload=task.offload,
+            repeatable=task.repeatable,
         )
         return handle.id

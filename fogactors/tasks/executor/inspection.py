@@ -227,6 +227,7 @@ class Signature(Struct, frozen=True, kw_only=True):
     result_ttl: Seconds | None = None
     discard_expired: bool = False
     offload: bool = False
+    repeatable: bool = False
 
 
 def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
