@@ -2,7 +2,7 @@
 -- service. Returns the fields of `Overview`.
 
 --- @include limits/_write
---- @import fogactors.features.limits.store: BATCH, BODIES, CHANNEL, CLAIMS, IDLE, KEY_STATES, LIMITS, OWNERS
+--- @import fogactors.features.limits.store: BATCH, BODIES, CHANNEL, CLAIMS, IDLE, KEY_STATES, LIMITS, LISTS, OWNERS
 --- @import fogactors.features.limits.store: SIZES, SWEEPS, SWEEP_TIMEOUT_S, TASKS, UNOWNED_S
 --- @args service, owner, uptime_s:number, ttl_s:number, changed_at:number, rules:json
 
@@ -33,9 +33,9 @@ local function check_counts(names)
   for _, name in ipairs(names) do
     for _, count in pairs(load_limit(name).queues) do known = known + count end
   end
-  if tasks ~= call('HLEN', BODIES) or tasks > known or (tasks > 0 and call('HLEN', KEY_STATES) == 0) then
-    corrupt(TASKS)
-  end
+  -- A task that was claimed without a turn needs no key state, so only the waiting tasks are compared with the states.
+  local lacks_states = call('ZCARD', LISTS) > 0 and call('HLEN', KEY_STATES) == 0
+  if tasks ~= call('HLEN', BODIES) or tasks > known or lacks_states then corrupt(TASKS) end
 end
 
 -- Applies a changed rule to the next page of the waiting keys.
