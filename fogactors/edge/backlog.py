@@ -35,12 +35,12 @@ from fogactors.tasks.payloads.disk import disk_space
 from fogactors.tasks.payloads.references import has_references, total_size
 from fogactors.wire.binary import format_size
 from fogactors.wire.codec import decode
-from fogactors.wire.messages import EventMessage, TaskMessage, UplinkReport
+from fogactors.wire.messages import PRIORITIES, EventMessage, TaskMessage, UplinkReport
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
 from fogactors.wire.work import actor_service, is_backup_queue
 
-SHARES: Final = (1.0, 0.9, 0.85)
-"""The fraction of the budget that a message of high, normal or low priority may fill. The rest is kept for alarms."""
+SHARES: Final = {"high": 1.0, "normal": 0.9, "low": 0.85}
+"""The fraction of the budget that each priority may fill in `reject` mode, so that an alarm still fits."""
 DROP_BATCH: Final = 100
 SWEEP_FROM: Final = 0.8
 """The fraction of the budget above which tasks that have missed their deadlines are removed from the backlog."""
@@ -82,6 +82,9 @@ class Backlog:
         self.displaced = 0
         self._settings = settings
         self._budget_bytes = _budget_bytes(settings, journal)
+        shares = SHARES if settings.overflow == "reject" else dict.fromkeys(SHARES, 1.0)
+        self.limits = {priority: int(share * self._budget_bytes) for priority, share in shares.items()}
+        """The size up to which each priority may fill the backlog, in bytes."""
         self._has_rejected = False
         self._shovels: dict[MemoryQueue, Shovel] = {}
         self._swept_id = 0
@@ -227,13 +230,9 @@ class Backlog:
     def _admit(self, queue: str, message: Message) -> str:
         if not self.is_forwarded(queue):
             return ""
-        size = total_size(message.body)
-        limit = self._budget_bytes
-        used = 0
-        if self._settings.overflow == "reject":
-            limit = int(limit * SHARES[rank_of(queue)])
-            used = self.size
-        if used + size <= limit:
+        limit = self.limits[PRIORITIES[rank_of(queue)]]
+        used = self.size if self._settings.overflow == "reject" else 0
+        if used + total_size(message.body) <= limit:
             return ""
 
         self.rejected += 1

@@ -21,6 +21,7 @@ from fogactors.embedded.store.protocol import UPLINK
 from fogactors.errors import (
     BusUnavailable,
     FogError,
+    MessageTooLarge,
     QueueFull,
     StoreError,
     StoreRejected,
@@ -40,6 +41,7 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.util.entropy import random_hex
 from fogactors.wire.binary import format_size
+from fogactors.wire.codec import encode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.operations import CancelRequest, Operation, Where
@@ -76,6 +78,7 @@ class UplinkStatus(Struct, frozen=True, kw_only=True):
         offloaded: The number of tasks that were offloaded since the site started.
         kept: The number of tasks with `offload=True` that have run at the site since it started.
         offload_bytes: The traffic that counts toward the current day's `[uplink] offload_mb`, in bytes.
+        backlog_limits: The size up to which the messages of each priority may fill the backlog, in bytes.
     """
 
     is_connected: bool
@@ -86,6 +89,7 @@ class UplinkStatus(Struct, frozen=True, kw_only=True):
     offloaded: int
     kept: int
     offload_bytes: int
+    backlog_limits: dict[str, int] = {}
 
 
 RelayRequest = IsForwarded | Await | GetUplink | Operation
@@ -243,9 +247,22 @@ class SiteSubmitter(Submitter):
         try:
             await super()._publish(task, expires_s)
         except QueueFull as error:
-            size = format_size(total_size(bytes(task.args)))
-            text = f"the site cannot store task {task.name} ({size}, {task.priority} priority) for the center: {error}"
+            size = total_size(encode(task))
+            text = f"the site cannot store task {task.name} ({format_size(size)}) for the center"
+            limit = await self._backlog_limit(task.priority)
+            if limit is not None and size > limit:
+                raise MessageTooLarge(
+                    f"{text}, because a task of {task.priority} priority may use at most {format_size(limit)} of the "
+                    "backlog; increase [uplink] budget_mb"
+                ) from None
             raise QueueFull(
-                f"{text}; run `fogactors status` to check the disk and the backlog ([uplink] budget_mb)",
+                f"{text}: {error}; run `fogactors status` to check the disk and the backlog ([uplink] budget_mb)",
                 unsent=error.unsent,
             ) from None
+
+    async def _backlog_limit(self, priority: str) -> int | None:
+        with suppress(FogError):
+            status = await read_uplink(self._store)
+            if status is not None:
+                return status.backlog_limits.get(priority)
+        return None

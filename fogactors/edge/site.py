@@ -221,6 +221,7 @@ class Site:
             offloaded=report.offloaded,
             kept=report.kept,
             offload_bytes=self.offloader.spent,
+            backlog_limits=self.backlog.limits,
         )
 
 

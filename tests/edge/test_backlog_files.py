@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from fogactors import File, TaskExpired
 from fogactors.edge.site import Site
-from fogactors.errors import QueueFull
+from fogactors.errors import MessageTooLarge, QueueFull
 from fogactors.runtime.config.settings import Settings
 from fogactors.tasks.payloads.config import MAX_AGE_S
 from fogactors.util.timings import DEFAULT_TIMINGS
@@ -75,10 +75,11 @@ async def test_lower_priorities_leave_space_for_an_alarm(tmp_path):
         assert [await fill(net, priority) for priority in ("low", "normal", "high")] == [8, 1, 1]
 
 
-async def test_rejection_states_the_size_and_the_setting(tmp_path):
-    async with offline(tmp_path) as net, running_site(net, budget_mb=0.05):
-        with raises(QueueFull, "KiB, normal priority", "budget_mb"):
+async def test_file_that_can_never_fit_is_too_large(tmp_path):
+    async with offline(tmp_path) as net, running_site(net, budget_mb=0.05) as site:
+        with raises(MessageTooLarge, "normal priority", "46.1 KiB", "budget_mb"):
             await net.archive.submit(photo())
+        await has_photos(site, 0)
 
 
 async def test_default_budget_fits_a_small_disk(tmp_path, monkeypatch):

@@ -7,9 +7,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 import fogactors
+from fogactors.edge.offload.handover import SavedHandover
 from fogactors.features.access import redis_selectors
 from fogactors.runtime.config.token import decode_token
 from fogactors.wire.access import ACCESS_ROLES
@@ -144,3 +145,9 @@ def test_every_key_prefix_has_a_golden_record():
 def test_released_join_token_is_accepted():
     token = "fog1.eJxLzC0sKLbS1y_OLEnVy8svKsmwKk5NLkotcUhOzStJLdJXNXIDAPlbDRY"  # noqa: S105
     assert decode_token(token) == ("north", "amqps://site.north:secret@center/%2F")
+
+
+def test_task_offloaded_by_0_3_still_belongs_to_the_center():
+    """Version 0.3 saved a plain tuple, which the golden files do not describe."""
+    saved = msgpack.decode(b"\x92\xc3\xa4busy", type=SavedHandover)
+    assert saved == SavedHandover(is_accepted=True, reason="busy", is_repeatable=False)

@@ -487,7 +487,7 @@ class Submitter:
 
         try:
             task_id = await self._send(message, task.settings.deadline_s)
-        except (QueueFull, Unroutable):
+        except (QueueFull, Unroutable, MessageTooLarge):
             if has_references(message.args) and not self._may_share_holder(message):
                 await self._payloads.release(message.id)
             raise
