@@ -109,30 +109,39 @@ def _add_site(app: SimpleNamespace, history: History, urls: dict[str, str]) -> N
         with history.running("analyzed", job) as run:
             run.notes["number"] = number
 
-    @app.cams.task(name="analyze", offload=True, cpu=0.5)
-    async def analyze(job: str, content: bytes, seconds: float, ctx: Context = Context()) -> int:
+    async def analyze(job: str, content: bytes, seconds: float, fails_at_center: bool, ctx: Context = Context()) -> int:
         with history.running("analyze", job) as run:
             run.notes["id"] = ctx.id.removesuffix(f"@{SITE}")
             await asyncio.sleep(seconds)
+            if fails_at_center and ctx.origin:
+                raise ValueError("the center has no model")
             with suppress(FogError):
                 await analyzed.submit(job, run.number)
                 run.notes["has_reported"] = True
             return run.number + 1000 * zlib.crc32(content)
 
+    analyze_unlimited = app.cams.task(name="analyze", offload=True, cpu=0.5)(analyze)
+    analyze_limited = app.cams.task(name="analyze_limited", offload=True, at_once=1)(analyze)
+
     @app.cams.task(name="burst", on=SITE, time_limit=900)
-    async def burst(job: str, count: int, content: bytes, seconds: float) -> None:
-        """Submit more tasks than the site can start."""
+    async def burst(job: str, count: int, content: bytes, seconds: float, traits: list[str]) -> None:
+        """Submit more tasks than the site can start. See `SiteBurst` for the traits."""
         with history.running("burst", job) as run:
-            run.notes.update(ids=[], cancelled=[], results={})
+            run.notes.update(ids=[], cancelled=[], results={}, reread={})
+            task = analyze_limited if "limited" in traits else analyze_unlimited
+            task = task.options(repeatable="repeatable" in traits)
             handles = []
             for _ in range(count):
-                handles.append(await analyze.submit(job, content, seconds))
+                handles.append(await task.submit(job, content, seconds, "fails_at_center" in traits))
                 run.notes["ids"].append(handles[-1].id)
             await asyncio.sleep(seconds / 2)
             run.notes["cancelled"].append(handles[-1].id)
             await handles[-1].cancel()
             for handle in handles:
                 run.notes["results"][handle.id] = await handle.outcome(800)
+            await asyncio.sleep(seconds)  # A second run of a repeatable task may finish in the meantime.
+            for handle in handles:
+                run.notes["reread"][handle.id] = await app.cams.handle(handle.id).outcome(800)
 
     app.command, app.burst, app.Tally = command, burst, Tally
 

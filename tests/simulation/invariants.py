@@ -69,8 +69,9 @@ class Guarantee(StrEnum):
         "A task for a site waits for that site, and a restart of the site during its run consumes one attempt."
     )
     SITE_ORIGIN = "The center knows the verified origin of each message from a site"
-    ONE_OWNER = "A task that may have left the site never runs there afterward."
-    OFFLOADED = "A task with `offload=True` has one outcome, and runs twice only after a crash or a lost confirm."
+    ONE_OWNER = "A task that may have left the site never runs there afterward, unless it is repeatable."
+    RECLAIMED = "A site runs or expires a repeatable task if the center is silent, late or fails."
+    OFFLOADED = "A task with `offload=True` has one outcome, and runs twice only after a crash or a lost confirm"
     RETURNED = "An offloaded task's messages go where they would have gone from its site."
     OUTBOX = "Each task of a committed transaction has one outcome"
     RECOVERS = "Throughput returns after a slowdown of the store or the broker."

@@ -281,7 +281,8 @@ class Role:
             serve(cams, program, None),
         ):
             local = site.backlog.broker.queues["work.cams"]
-            self.is_ready, system.site_backlog = True, lambda: site.backlog.size + local.size
+            system.site_backlog = lambda: site.backlog.size + local.size + len(site.offloader._handovers)
+            self.is_ready = True
             await self._stop.wait()
         await journal.saved()
 

@@ -22,6 +22,8 @@ EVERYTHING = ("--features", ",".join(FEATURES), "--faults", ",".join(FAULTS))
 FOCUS = {
     "timer-before-backlog": ("--features", "timers", "--faults", "outage"),
     "newest-first": ("--features", "limits"),
+    "reclaim-any-task": ("--features", "sites"),
+    "never-reclaim": ("--features", "sites"),
     "no-turns": ("--features", "limits"),
     "no-backup": ("--features", "limits", "--faults", "lose_fair_queues"),
 }

@@ -916,13 +916,18 @@ class SiteCommand(Operation):
 
 
 class SiteBurst(Operation):
-    """A burst of tasks at the site, which offloads some of them. The last one is cancelled."""
+    """A burst of tasks at the site, which offloads some of them. The last one is cancelled.
+
+    The tasks may be `limited` to one at a time, and may be `repeatable`. One that `fails_at_center` must still succeed.
+    """
 
     liveness = Guarantee.OFFLOADED
+    TRAITS = ((), ("limited",), ("repeatable",), ("repeatable", "limited"), ("repeatable", "fails_at_center"))
 
     async def run(self) -> None:
+        self.traits = list(self.rng.choice(self.TRAITS))
         self.content = self.rng.randbytes(self.rng.choices((10, 40_000, 1_100_000), (60, 6, 1))[0])
-        handle = await self.app.burst.submit(self.job, self.rng.choice((2, 6)), self.content, self.seconds)
+        handle = await self.app.burst.submit(self.job, self.rng.choice((2, 6)), self.content, self.seconds, self.traits)
         self.history.ids[self.job].add(handle.id)
         outcome = await retry(lambda: handle.outcome(60))
         has_restarted = any(each > self.started for each in self.system.site_exits)
@@ -930,24 +935,37 @@ class SiteBurst(Operation):
 
     async def verify(self, state: FinalState) -> None:
         exits = sum(each > self.started for each in (*self.system.site_exits, *self.system.worker_exits))
-        had_fault = bool(self.system.plan.faults)
-        self.require(not state.take_dead_letters(self.job) or exits, Guarantee.OFFLOADED, "it has a dead letter")
+        may_fail = exits or "fails_at_center" in self.traits
+        self.require(not state.take_dead_letters(self.job) or may_fail, Guarantee.OFFLOADED, "it has a dead letter")
+        guarantee = Guarantee.RECLAIMED if "repeatable" in self.traits else Guarantee.OFFLOADED
         self._verify_reports()
         for notes in (each.notes for each in self.runs("burst")):
             for task_id in notes["ids"]:
                 runs = [each for each in self.runs("analyze") if each.notes["id"] == task_id]
-                for first, second in pairwise(runs):
-                    # A crash can erase the record of a delivery, but only if it follows immediately.
-                    is_erased = first.process.node == SITE and first.process.exited_at < first.started + 0.1
-                    is_same = (first.process.node == SITE) == (second.process.node == SITE)
-                    self.require(is_same or is_erased, Guarantee.ONE_OWNER, f"{second} follows {first}")
-                    self.require(had_fault, Guarantee.OFFLOADED, f"{second} follows {first} without any fault")
+                self._verify_repetitions(runs)
                 values = [each.number + 1000 * zlib.crc32(self.content) for each in runs if each.returned]
                 result = notes["results"].get(task_id)
                 if result is not None and result.state == "succeeded":
-                    self.require(json.decode(result.value) in values, Guarantee.OFFLOADED, f"wrong result: {result}")
+                    self.require(json.decode(result.value) in values, guarantee, f"wrong result: {result}")
                 elif task_id not in notes["cancelled"] and exits < CRASHES - 1:
-                    self.require(values and result is None, Guarantee.OFFLOADED, f"{task_id} was lost: {result}")
+                    self.require(values and result is None, guarantee, f"{task_id} was lost: {result}")
+                reread = notes["reread"].get(task_id, result)
+                self.require(reread == result, Guarantee.FIRST_RESULT, f"{reread} has replaced {result}")
+
+    def _verify_repetitions(self, runs: list[Run]) -> None:
+        """Check the runs of one task. Only a repeatable task may run in both places."""
+        had_fault = bool(self.system.plan.faults)
+        if "repeatable" in self.traits:
+            at_site = [run for run in runs if run.process.node == SITE]
+            is_repeated = len(at_site) > 1 or len(runs) - len(at_site) > 1
+            self.require(had_fault or not is_repeated, Guarantee.RECLAIMED, f"it ran {len(runs)} times without a fault")
+            return
+        for first, second in pairwise(runs):
+            # A crash can erase the record of a delivery, but only if it follows immediately.
+            is_erased = first.process.node == SITE and first.process.exited_at < first.started + 0.1
+            is_same = (first.process.node == SITE) == (second.process.node == SITE)
+            self.require(is_same or is_erased, Guarantee.ONE_OWNER, f"{second} follows {first}")
+            self.require(had_fault, Guarantee.OFFLOADED, f"{second} follows {first} without any fault")
 
     def _verify_reports(self) -> None:
         """Check that each run's follow-up task ran at the site, even if that run was offloaded."""

@@ -6,7 +6,18 @@ from msgspec import json
 from msgspec.structs import replace
 
 from fogactors.features.limits.backlogs import limit_backlogs
-from fogactors.features.limits.store import BATCH, CHANNEL, OWNERS, READY, RESERVED_S, TOGETHER_S, Rule, ScheduleDue
+from fogactors.features.limits.store import (
+    BATCH,
+    CHANNEL,
+    OWNERS,
+    READY,
+    RESERVED_S,
+    TOGETHER_S,
+    Release,
+    Rule,
+    ScheduleDue,
+)
+from fogactors.features.limits.waiting import WaitingStore
 from tests.features.limits.holder import ONE_AT_ONCE, QUEUE, Holder, entry
 
 pytestmark = pytest.mark.asyncio
@@ -35,6 +46,15 @@ async def run_all(holder: Holder, slots: int = 1) -> list[str]:
         started += claimed
         claimed = await holder.finish(*claimed, slots=slots)
     return started
+
+
+async def test_withdrawn_task_survives_maintenance(store, first):
+    await first.add(entry("a", UNLIMITED))
+    waiting = WaitingStore(store)
+    permit = await waiting.withdraw("a", QUEUE)
+    await waiting.announce("shop", "owner", 0, {}, 30)
+    await waiting.settle(Release(permit))
+    assert await first.claim() == ["a"]
 
 
 # -- turns
