@@ -41,7 +41,7 @@ if TYPE_CHECKING:
         WireError,
     )
     from fogactors.features.actors.context import NamedTimer, TurnContext
-    from fogactors.features.actors.define import ActorRef, Durable
+    from fogactors.features.actors.define import ActorRef, Durable, actor_class
     from fogactors.features.actors.outcomes import TaskFailure
     from fogactors.features.actors.queries import query
     from fogactors.features.actors.store import KeyPage
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from fogactors.features.messaging.rpc_server import RPCServer
     from fogactors.features.steps.context import Context
     from fogactors.ops.topology import apply_topology
+    from fogactors.roles.background import report_job_problem
     from fogactors.runtime.config.settings import Settings
     from fogactors.runtime.config.settings import load as load_settings
     from fogactors.service import task
@@ -88,6 +89,7 @@ __all__ = [
     "TaskFailure",
     "NamedTimer",
     "TurnContext",
+    "actor_class",
     "query",
     # tasks
     "Cancellation",
@@ -109,6 +111,7 @@ __all__ = [
     "TaskSummary",
     "UplinkStatus",
     "default_service",
+    "report_job_problem",
     "task",
     "use",
     # flows
@@ -171,7 +174,7 @@ __all__ = [
 
 _EXPORTS = {
     "features.actors.context": ("NamedTimer", "TurnContext"),
-    "features.actors.define": ("ActorRef", "Durable"),
+    "features.actors.define": ("ActorRef", "Durable", "actor_class"),
     "features.actors.outcomes": ("TaskFailure",),
     "features.actors.queries": ("query",),
     "features.actors.store": ("KeyPage",),
@@ -187,6 +190,7 @@ _EXPORTS = {
     "features.messaging.rpc_client": ("RPCClient",),
     "features.messaging.rpc_server": ("RPCServer",),
     "ops.topology": ("apply_topology",),
+    "roles.background": ("report_job_problem",),
     "service": ("task",),
     "service.default": ("default_service",),
     "service.service": ("Service",),

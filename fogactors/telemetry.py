@@ -4,6 +4,7 @@ from fogactors.features.actors.events import ActorBlocked, ActorMessagesMissing,
 from fogactors.features.flows.events import FlowDelayed, FlowLost
 from fogactors.features.limits.hooks import PermitLost
 from fogactors.features.messaging.log_events import EventGroupFull, RequestDropped
+from fogactors.roles.background import JobProblem, JobRecovered
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.declaration import TopologyRestored
 from fogactors.tasks.events import (
@@ -62,6 +63,8 @@ __all__ = [
     "EventGroupFull",
     "FlowDelayed",
     "FlowLost",
+    "JobProblem",
+    "JobRecovered",
     "StoreDataLost",
     "StoreOutageEnded",
     "StoreOutageStarted",

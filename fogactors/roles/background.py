@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
+from datetime import datetime
 from typing import Any, Final
 
 import anyio
+from msgspec import Struct
 
 from fogactors.core import (
     Actor,
@@ -24,13 +27,52 @@ from fogactors.core import (
     SupervisorSpec,
 )
 from fogactors.core.scopes import move_on_when
-from fogactors.errors import ActorDead
+from fogactors.errors import ActorDead, UsageError
+from fogactors.util.clock import utc_now
 
 OUTBOX_JOB: Final = "outbox-"
 """The prefix of the names of the jobs that sweep and monitor a database outbox."""
 _PREFIX: Final = "background-"
 _ALWAYS_PAUSE: Final = Intensity(max_restarts=0, period_s=30.0)
 """A restart limit that delays every restart. The backoff is reset once a job has run for the whole period."""
+MAX_PROBLEM: Final = 500
+"""The maximum length of a job's problem, in characters."""
+_current_job: Final[ContextVar[CoroutineActor]] = ContextVar("fogactors background job")
+
+
+class JobProblem(Struct, frozen=True, kw_only=True):
+    """A background job has reported a problem with `report_job_problem`."""
+
+    at: datetime
+    job: str
+    error: str
+
+    level = "warning"
+
+
+class JobRecovered(Struct, frozen=True, kw_only=True):
+    """A background job no longer has a problem."""
+
+    at: datetime
+    job: str
+
+
+def report_job_problem(problem: str | None) -> None:
+    """Report a problem of the calling background job in the log and in `fogactors status`.
+
+    Use this function in a job that handles its own failures, such as a lost connection to a device. The problem is
+    reported until the job replaces it, clears it or exits. Repeating the current problem has no effect.
+
+    Args:
+        problem: A description of up to 500 characters, or `None` to clear the problem.
+
+    Raises:
+        UsageError: The caller is not a function that was registered with `Service.background`.
+    """
+    job = _current_job.get(None)
+    if job is None:
+        raise UsageError("report_job_problem works only in a function that is registered with `Service.background`")
+    job.set_problem((problem or "")[:MAX_PROBLEM])
 
 
 class CoroutineActor(Actor[Any]):
@@ -42,6 +84,18 @@ class CoroutineActor(Actor[Any]):
     def __init__(self, function: Callable[[], Awaitable[object]]) -> None:
         self._function = function
         self._error: BaseException | None = None
+        self._problem = ""
+
+    def set_problem(self, problem: str) -> None:
+        """Emit an event if the job's problem has changed. An empty string clears the problem."""
+        if problem == self._problem:
+            return
+        self._problem = problem
+        job = job_of(self.ctx.path)
+        if problem:
+            self.ctx.emit(JobProblem(at=utc_now(), job=job, error=problem))
+        else:
+            self.ctx.emit(JobRecovered(at=utc_now(), job=job))
 
     async def on_start(self) -> None:
         self._task = asyncio.create_task(self._call(), name=self.ctx.path)
@@ -61,6 +115,7 @@ class CoroutineActor(Actor[Any]):
             await asyncio.wait([self._task])
 
     async def _call(self) -> None:
+        _current_job.set(self)
         try:
             await self._function()
         except KeyboardInterrupt:

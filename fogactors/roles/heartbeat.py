@@ -192,6 +192,7 @@ class _HeartbeatThread:
             backlog = str(uplink) if self._context.store.transport.is_local else ""
             problems.append((str(uplink.is_connected), uplink.error, backlog))
         problems.append(tuple(self._context.broker_problems().values()))
+        problems.extend(self.restarts.job_problems().items())
         failing = (*self.restarts.failing_jobs(), *self.restarts.restarting_actors())
         if failing:
             problems.append(failing)
@@ -219,6 +220,7 @@ class _HeartbeatThread:
             interval_s=context.heartbeat.interval_s,
             broker_problems={**context.broker_problems()},
             failing_jobs=self.restarts.failing_jobs(),
+            job_problems=self.restarts.job_problems(),
             restarting_actors=self.restarts.restarting_actors(),
             services=context.services,
             labels=context.labels,

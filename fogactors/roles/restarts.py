@@ -1,4 +1,4 @@
-"""Detect the supervised actors and background jobs that keep failing, so that heartbeats can report them."""
+"""Detect the supervised actors and background jobs that keep failing or have a problem, for use in heartbeats."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from fogactors.core import ActorExited, RestartFailed, SupervisorPaused
 from fogactors.errors import BusUnavailable, StoreUnavailable, leaves
-from fogactors.roles.background import job_of
+from fogactors.roles.background import JobProblem, JobRecovered, job_of
 from fogactors.util.clock import monotonic
 from fogactors.wire.calls import error_info
 from fogactors.wire.messages import ErrorInfo
@@ -29,14 +29,21 @@ class _Streak(NamedTuple):
 class RestartTracker:
     """A record of the recent failures of each actor in a process. Its queries are thread-safe."""
 
-    EVENTS: Final = (ActorExited, RestartFailed, SupervisorPaused)
+    EVENTS: Final = (ActorExited, RestartFailed, SupervisorPaused, JobProblem, JobRecovered)
 
     def __init__(self) -> None:
         self._streaks: dict[str, _Streak] = {}
+        self._problems: dict[str, str] = {}
 
     def on_event(self, event: object) -> None:
         """Update the record. Unrelated events are ignored."""
+        if isinstance(event, ActorExited):
+            self._problems.pop(job_of(event.path), None)
         match event:
+            case JobProblem():
+                self._problems[event.job] = event.error
+            case JobRecovered():
+                self._problems.pop(event.job, None)
             case ActorExited() if event.exit.is_failure:
                 self._on_failure(event.path, event.exit.error)
             case ActorExited() if event.exit.kind == "returned":
@@ -53,6 +60,10 @@ class RestartTracker:
     def failing_jobs(self) -> tuple[str, ...]:
         """Return the names of the background jobs that keep failing."""
         return tuple(sorted({job_of(path) for path in self._failing()} - {""}))
+
+    def job_problems(self) -> dict[str, str]:
+        """Return the problem that each background job has reported, by job name."""
+        return self._problems.copy()
 
     def job_errors(self) -> dict[str, ErrorInfo]:
         """Return the latest error of each background job that keeps failing. Call this in the event loop's thread."""

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from fogactors.features.messaging.event import Event
     from fogactors.features.schedules.timing import TimingOptions
     from fogactors.runtime.config.settings import Settings
+    from fogactors.service.background import JobOptions
     from fogactors.service.blocking.service import BlockingService
     from fogactors.service.blocking.testing import KitContext
     from fogactors.service.nodes import Node
@@ -391,10 +392,10 @@ class Service:
         return define if fn is None else define(fn)
 
     @overload
-    def background(self, job: J, /, *, on: str | None = None) -> J: ...
+    def background(self, job: J, /, **options: Unpack[JobOptions]) -> J: ...
     @overload
-    def background(self, /, *, on: str | None = None) -> Callable[[J], J]: ...
-    def background(self, job: Any = None, /, *, on: str | None = None) -> Any:
+    def background(self, /, **options: Unpack[JobOptions]) -> Callable[[J], J]: ...
+    def background(self, job: Any = None, /, **options: Unpack[JobOptions]) -> Any:
         """Register a long-running coroutine function or a supervision tree that each worker supervises.
 
         If the job raises an exception, the worker logs it and restarts the job with backoff. A function that returns is
@@ -408,21 +409,30 @@ class Service:
         Args:
             job: An `async` function whose parameters all have defaults, such as `use(resource)`. To run actors, pass a
                 `SupervisorSpec` or a `ChildSpec` instead.
+            **options: The options, which are listed below.
+
+        Keyword Args:
+            name: The job's name: up to 200 letters, digits and `_ . : -`. Defaults to the function's name or the
+                spec's ID.
             on: The label or node name that a worker must have to run the job. By default, every worker runs it. As
                 with tasks, in-process mode and the test kit ignore this option.
+            singleton: Whether only one worker at a time runs the function. If that worker dies, another takes over
+                within 15 seconds. Two copies can overlap if a worker is frozen or cannot reach the store. Defaults to
+                false.
+            in_tests: Whether the test kit runs the job. Defaults to true.
 
         Returns:
             The unchanged `job`, or a decorator if `job` is omitted.
 
         Raises:
-            ConfigError: The function is synchronous or requires arguments, the label is invalid, or another job has
-                the same function name or spec ID.
+            ConfigError: The function is synchronous or requires arguments, an option is invalid, or another job has
+                the same name.
             SpecError: The supervision tree is invalid.
         """
         from fogactors.service.background import define_job
 
         def define(target: J) -> J:
-            defined = define_job(target, on)
+            defined = define_job(target, **options)
             if defined.name in self.internals.background_jobs:
                 raise ConfigError(f"background job {defined.name} already exists; rename this one", code="duplicate")
             self.internals.background_jobs[defined.name] = defined
@@ -633,7 +643,7 @@ class Service:
     @asynccontextmanager
     async def _testing(self, background: bool, options: dict[str, Any]) -> AsyncGenerator[Fog]:
         from fogactors.service.link import open_test_link
-        from fogactors.service.worker import start_background
+        from fogactors.service.worker import start_test_jobs
         from fogactors.testing.kit import BACKOFF, fog
 
         if self.internals.connection.is_open:
@@ -647,7 +657,7 @@ class Service:
             await self.internals.connection.acquire(open_test_link(self, system, options.get("unknown_for_s", 0.0)))
             try:
                 if background:
-                    await start_background(self, system.actors, BACKOFF)
+                    await start_test_jobs(self, system.actors, BACKOFF)
                 yield system
             finally:
                 await self.internals.connection.release()
@@ -889,6 +899,24 @@ class Service:
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
         return await self.internals.publish(event_type, data)
+
+    async def dead_letter(self, name: str, body: bytes, error: Exception) -> None:
+        """Store malformed input from another system as a dead letter, and wait for the broker to confirm it.
+
+        Operators can inspect, export and purge the dead letter, but cannot replay it. Its reason is `malformed`.
+
+        Args:
+            name: The name under which the dead letter is listed, such as the source of the input.
+            body: The input. It is omitted if the dead letter would exceed the message size limit.
+            error: The reason why the input was rejected.
+
+        Raises:
+            BusUnavailable: The broker is unavailable. It may still have received the dead letter.
+            AccessRefused: The broker user has neither the role `task-worker` nor `event-subscriber`.
+            UsageError: The service is not connected, or the caller is an actor's turn, an offloadable task or a child
+                process.
+        """
+        await self.internals.send(lambda client: client.dead_letter(name, body, error))
 
 
 def _caller_directory() -> Path:

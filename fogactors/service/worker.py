@@ -9,20 +9,23 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from fogactors.core import ActorSystem, Backoff, ChildSpec, scopes
+from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec, scopes
 from fogactors.errors import StoreError
 from fogactors.features.messaging import EventBus, RPCServer, Session
 from fogactors.features.messaging.event import group_queue
 from fogactors.roles import background
+from fogactors.roles.singleton import run_singleton
 from fogactors.runtime.connect import open_session
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
+from fogactors.store.singletons import JobClaim
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.resources import Use, injected
 
 if TYPE_CHECKING:
     from fogactors.runtime.program import Program
+    from fogactors.service.background import BackgroundJob
     from fogactors.service.service import Service
 
 
@@ -96,7 +99,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await program.serve(service.name, internals.registry, service.schedules.declared(settings.schedules))
             await program.wait_ready(service.name)
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
-            await start_background(service, program.system, program.context.backoff, labels, starter)
+            await _start_jobs(service, program, labels, starter)
         async with starter.starting_deferred():
             yield
         await program.drain()  # Tasks drain first, because they may need the handlers, remote functions and actors.
@@ -149,29 +152,34 @@ async def serve_messages(
         yield
 
 
-async def start_background(
-    service: Service,
-    system: ActorSystem,
-    backoff: Backoff,
-    labels: Collection[str] | None = None,
-    starter: DeferredStarter | None = None,
+async def _start_jobs(
+    service: Service, program: Program, labels: Collection[str] | None, starter: DeferredStarter
 ) -> None:
-    """Start a service's background jobs.
-
-    Args:
-        service: The service.
-        system: The actor system that runs the jobs.
-        backoff: The delays between restarts.
-        labels: The worker's labels and node name, or `None` to start every job.
-        starter: The starter that defers jobs. Without one, the service's resources must be open.
-    """
-    starter = starter or DeferredStarter()
+    """Start the background jobs that match a worker's labels and node name, or every job if `labels` is `None`."""
     for job in service.internals.background_jobs.values():
         if labels is not None and job.on not in (None, *labels):
             continue
-        spec = job.target
-        if callable(spec):
-            factory = partial(background.CoroutineActor, injected(spec, job.uses))
-            spec = ChildSpec(id="coroutine", factory=factory, restart="transient", shutdown_s=job.shutdown_s)
-        tree = background.tree(f"{service.name}.{job.name}", spec, backoff)
-        await starter.start(partial(system.start, tree, context=service.internals.connection.lend()), job.uses)
+        claim = None
+        if job.is_singleton:
+            claim = JobClaim(program.clients.store.transport, f"{service.name}.{job.name}")
+        tree = _job_tree(service, job, program.context.backoff, claim)
+        await starter.start(partial(program.system.start, tree, context=service.internals.connection.lend()), job.uses)
+
+
+async def start_test_jobs(service: Service, system: ActorSystem, backoff: Backoff) -> None:
+    """Start a service's background jobs in the test kit. The service's resources must be open."""
+    for job in service.internals.background_jobs.values():
+        if job.runs_in_tests:
+            tree = _job_tree(service, job, backoff, claim=None)
+            await system.start(tree, context=service.internals.connection.lend())
+
+
+def _job_tree(service: Service, job: BackgroundJob, backoff: Backoff, claim: JobClaim | None) -> SupervisorSpec:
+    spec = job.target
+    if callable(spec):
+        function = injected(spec, job.uses)
+        if claim is not None:
+            function = partial(run_singleton, function, claim)
+        factory = partial(background.CoroutineActor, function)
+        spec = ChildSpec(id="coroutine", factory=factory, restart="transient", shutdown_s=job.shutdown_s)
+    return background.tree(f"{service.name}.{job.name}", spec, backoff)

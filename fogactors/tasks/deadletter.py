@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.errors import MessageTooLarge, WireError
+from fogactors.util.entropy import random_hex
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
@@ -28,6 +29,8 @@ OVERDUE: Final = "the deadline passed before a worker received the task"
 
 _DIGEST_CHARS: Final = 32
 """The length of the body's digest in the ID of a dead letter whose message has no ID."""
+
+_NAME_CHARS: Final = 200
 
 _FINAL_STATE: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lost": "worker_lost"}
 
@@ -70,6 +73,20 @@ def from_task(
         last=at,
         correlation_id=task.correlation_id,
         traceparent=task.traceparent,
+    )
+
+
+def from_input(name: str, body: bytes, error: Exception, at: datetime) -> DeadLetter:
+    """Return the dead letter for malformed input from another system."""
+    return DeadLetter(
+        id=random_hex(12),
+        reason="malformed",
+        body=body,
+        content_type="application/octet-stream",  # A replay must not treat untrusted JSON as a task.
+        error=error_info(error),
+        name=name[:_NAME_CHARS],
+        first=at,
+        last=at,
     )
 
 

@@ -537,6 +537,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         uplink: The state of the uplink, if the process runs an edge site.
         interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
+        job_problems: The problem that each running background job has reported, by job name.
         restarting_actors: The paths of the other supervised actors that keep failing.
         process_problems: Descriptions of the worker processes that are frozen or cannot start, from their parent.
         resource_problems: Descriptions of the resources that a worker cannot open, from its parent.
@@ -559,6 +560,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     uplink: UplinkReport | None = None
     interval_s: Seconds = 0.0
     failing_jobs: tuple[Text, ...] = ()
+    job_problems: dict[Text, Text] = {}
     restarting_actors: tuple[Text, ...] = ()
     process_problems: tuple[Text, ...] = ()
     resource_problems: tuple[Text, ...] = ()

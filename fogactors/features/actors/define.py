@@ -386,6 +386,28 @@ def type_of(cls: type[Durable]) -> ActorType:
     return _types[cls]
 
 
+def actor_class(method: Callable[..., Any]) -> type[Durable]:
+    """Return the actor class that a method belongs to, so that a library can accept just `Counter.add` as a target.
+
+    Args:
+        method: A public `async` method of a class that is registered with `Service.actor`.
+
+    Returns:
+        The class.
+
+    Raises:
+        ConfigError: No registered class has the method, or several of them inherit it.
+    """
+    name = getattr(method, "__name__", "")
+    classes = [cls for cls, kind in _types.items() if name in kind.methods and getattr(cls, name) is method]
+    if not classes:
+        raise ConfigError(f"{method!r:.80} is not a public async method of a registered actor")
+    if len(classes) > 1:
+        names = " and ".join(cls.__name__ for cls in classes)
+        raise ConfigError(f"the actors {names} share the method {name}; override it in the class that you mean")
+    return classes[0]
+
+
 def dead_letter_names(function: Callable[..., Any]) -> set[str]:
     """Return the names that a method's dead letters can have, one for each registered class that has the method."""
     kinds = [kind for kind in _types.values() if function in kind.by_function]

@@ -88,6 +88,7 @@ WarningCode = Literal[
     "task_isolated",
     "stuck_threads",
     "job_failing",
+    "job_problem",
     "database_outbox_stalled",
     "actor_restarting",
     "clock_skew",

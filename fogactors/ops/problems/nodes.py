@@ -244,6 +244,13 @@ def check_jobs(snapshot: SystemStatus) -> Iterator[Problem]:
                     "The worker restarts it with increasing delays.",
                     f"search the log on {beat.node} for background-{job}, and fix the cause",
                 )
+        for job, problem in beat.job_problems.items():
+            yield Problem(
+                "job_problem",
+                f"the background job {job} on {beat.node} reports: {problem}",
+                "The job is running, but cannot do all of its work.",
+                f"search the log on {beat.node} for JobProblem, and fix the cause",
+            )
 
 
 def check_restarts(snapshot: SystemStatus) -> Iterator[Problem]:

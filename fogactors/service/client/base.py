@@ -159,6 +159,10 @@ class Client:
         """Return the nodes that run the service. See `Service.nodes`."""
         raise self.rejection("list nodes")
 
+    async def dead_letter(self, name: str, body: bytes, error: Exception) -> None:
+        """Store malformed input as a dead letter. See `Service.dead_letter`."""
+        raise self.rejection("store a dead letter")
+
     async def uplink(self) -> UplinkStatus | None:
         """Return the state of the uplink, or `None` outside an edge site."""
         raise self.rejection("read the state of the uplink")

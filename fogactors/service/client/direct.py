@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import anyio
 from msgspec import Raw
 
-from fogactors.bus.base import CONNECT_TIMEOUT_S, Message
+from fogactors.bus.base import CONNECT_TIMEOUT_S, PUBLISH_TIMEOUT_S, Message
 from fogactors.edge.client import UplinkStatus, read_uplink
 from fogactors.errors import (
     BusUnavailable,
@@ -29,6 +29,7 @@ from fogactors.service.client.base import Client
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.deadletter import from_input, publish_dead_letter
 from fogactors.tasks.interception import relayed
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.index import Holder
@@ -36,6 +37,7 @@ from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.values import pinned
 from fogactors.tasks.slot import waiting
 from fogactors.wire.codec import encode
+from fogactors.wire.topology import DLX
 
 if TYPE_CHECKING:
     from fogactors.features.actors.sender import Sender
@@ -255,6 +257,10 @@ class DirectClient(Client):
         if self.only_node is not None:
             return [self.only_node]
         return await live_nodes(self.store, self.service, label)
+
+    async def dead_letter(self, name: str, body: bytes, error: Exception) -> None:
+        dead_letter = from_input(name, body, error, self.submitter.components.now())
+        await publish_dead_letter(self.session.bus, DLX, dead_letter, timeout=PUBLISH_TIMEOUT_S)
 
     async def uplink(self) -> UplinkStatus | None:
         return await read_uplink(self.store)
