@@ -24,9 +24,12 @@ MODULES = [
         for name in ["core", "errors", "testing", "contrib.compat.blocking", "features.messaging", "telemetry"]
     ),
 ]
+MODULES += ["fogactors.contrib.mqtt"]
 MODULES += [module for module in CONTRIB if module != DJANGO]
 # Dotted names in the docs that are not imports: loggers, span attributes, Sentry tags and the demo's FOG_TASKS_MODULES.
-NOT_IMPORTS = {f"fogactors.{name}" for name in ("actors", "calls", "connection", "events", "schedules", "tasks")}
+NOT_IMPORTS = {
+    f"fogactors.{name}" for name in ("actors", "calls", "connection", "events", "mqtt", "schedules", "tasks")
+}
 NOT_IMPORTS |= {f"fogactors.{tag}" for tag in ("flow_id", "id", "kind", "name", "queue", "reason")}
 NOT_IMPORTS |= {
     "fogactors.attempt",

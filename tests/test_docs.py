@@ -10,7 +10,6 @@ The language of a fenced block determines how it is checked:
 - The `make` targets in `sh` blocks must exist.
 - `python-pika` blocks run against a real broker in tests/wire/test_foreign.py.
 - `python-django` blocks are files of the Django project in tests/contrib/django/test_django.py.
-- The `python-mqtt` block runs against Mosquitto in tests/service/test_mqtt.py.
 - The `python-swarm` block is the application that tests/swarm/user_project.py deploys.
 - `text` blocks are not checked. MyST directives, such as `{toctree}`, are checked by `make docs`.
 """
@@ -31,7 +30,6 @@ import yaml
 
 from fogactors.runtime.config.settings import load
 from tests.contrib.django import test_django
-from tests.service import test_mqtt
 from tests.swarm import user_project
 from tests.wire import test_foreign
 
@@ -111,8 +109,6 @@ def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
             assert text.partition("\n")[2] in (content for _, content in test_django.FILES), (
                 "tests/contrib/django/test_django.py does not use it"
             )
-        case "python-mqtt":  # needs Mosquitto
-            assert text == test_mqtt.RECIPE, "tests/service/test_mqtt.py does not run it"
         case "python-swarm":  # needs a swarm and PostgreSQL
             assert text == user_project.block("# shop.py"), "tests/swarm/user_project.py does not deploy it"
         case _:

@@ -69,7 +69,6 @@ def clean_signature(app: Sphinx, *args: Any) -> tuple[str | None, str | None]:
 def setup(app: Sphinx) -> None:
     app.add_role("name", NameRole())
     app.add_lexer("python-django", PythonLexer)
-    app.add_lexer("python-mqtt", PythonLexer)
     app.add_lexer("python-swarm", PythonLexer)
     app.add_lexer("python-pika", PythonLexer)
     app.connect("missing-reference", resolve_public_name)

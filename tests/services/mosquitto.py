@@ -9,10 +9,22 @@ from tests.services.server import Server
 
 
 class Mosquitto(Server):
-    """An MQTT broker that accepts anonymous clients and logs every packet. Only the tests that need one start it."""
+    """An MQTT broker that accepts anonymous clients. Only the tests that need one start it.
 
-    def __init__(self) -> None:
+    Args:
+        settings: Additional lines for mosquitto.conf.
+        logs_packets: Whether the log lists every packet.
+    """
+
+    def __init__(self, *settings: str, logs_packets: bool = True) -> None:
         super().__init__(MOSQUITTO)
+        self._settings = settings
+        if logs_packets:
+            self._settings += ("log_type all",)
+
+    @property
+    def url(self) -> str:
+        return f"mqtt://127.0.0.1:{self.port}"
 
     @property
     def log_path(self) -> Path:
@@ -22,17 +34,12 @@ class Mosquitto(Server):
         return {}
 
     def program(self) -> list[str]:
-        return ["mosquitto", "-v", "-c", f"{HOME}/mosquitto.conf"]
+        return ["mosquitto", "-c", f"{HOME}/mosquitto.conf"]
 
     def write_configuration(self) -> None:
         # `user root` keeps the current user. By default, root switches to an account that the host may not have.
-        text = f"listener {self.port} 127.0.0.1\nallow_anonymous true\nuser root\n"
-        (self.home / "mosquitto.conf").write_text(text, encoding="ascii")
-
-    async def publish(self, topic: str, payload: str) -> None:
-        """Publish a message with QoS 1. Raise `ServiceFailed` if that fails."""
-        address = ("-h", "127.0.0.1", "-p", str(self.port))
-        await self.run_inside("mosquitto_pub", *address, "-q", "1", "-t", topic, "-m", payload)
+        lines = (f"listener {self.port} 127.0.0.1", "allow_anonymous true", "user root", *self._settings)
+        (self.home / "mosquitto.conf").write_text("".join(f"{line}\n" for line in lines), encoding="ascii")
 
     async def probe(self) -> str | None:
         running = re.search(r"mosquitto version (\S+) running", self.log_path.read_text())

@@ -1,0 +1,97 @@
+"""Decode a payload according to a type annotation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin
+
+import msgspec
+from msgspec import Struct, inspect
+
+from fogactors import File
+from fogactors.wire.calls import from_json
+
+T = TypeVar("T")
+
+
+class MqttMessage(Struct, Generic[T], frozen=True):
+    """A payload together with its topic. Annotate a parameter as `MqttMessage[float]`, for example, to receive both.
+
+    Attributes:
+        topic: The topic to which the message was published.
+        payload: The payload, decoded as `T`.
+    """
+
+    topic: str
+    payload: T
+
+
+@dataclass(frozen=True, slots=True)
+class PayloadDecoder:
+    """A converter from messages to the values of one annotation.
+
+    Attributes:
+        parse: The function that checks and converts a payload. It does no I/O, so it leaves a file as `bytes`.
+        is_file: Whether the payload becomes a `File`.
+        has_topic: Whether the value is an `MqttMessage`.
+    """
+
+    parse: Callable[[bytes], Any]
+    is_file: bool
+    has_topic: bool
+
+    @classmethod
+    def of(cls, annotation: Any) -> PayloadDecoder:
+        """Create the decoder for an annotation. Raises `TypeError` if msgspec does not support it."""
+        has_topic = MqttMessage in (annotation, get_origin(annotation))
+        if has_topic:
+            annotation = item_type(annotation)
+        is_file = annotation is File
+        if is_file:
+            annotation = bytes
+        return cls(parser_for(annotation), is_file, has_topic)
+
+    def value(self, topic: str, parsed: Any) -> Any:
+        """Return the value to send for the result of `parse`. If `is_file` is true, this writes to the disk."""
+        if self.is_file:
+            parsed = File.from_bytes(parsed, topic.rpartition("/")[2] or "payload")
+        if self.has_topic:
+            return MqttMessage(topic, parsed)
+        return parsed
+
+
+def parser_for(annotation: Any) -> Callable[[bytes], Any]:
+    """Return a function that converts bytes to a type. Strings are plain UTF-8, and most other types are JSON."""
+    match inspect.type_info(_without_metadata(annotation)):
+        case inspect.BytesType():
+            return bytes
+        case inspect.BoolType():
+            return partial(msgspec.json.decode, type=bool, strict=False)  # Many devices send 0 and 1.
+        case inspect.StrType() | inspect.LiteralType(values=(str(), *_)):
+            return partial(_parse_text, annotation)
+        case inspect.EnumType(cls=members) if all(isinstance(member.value, str) for member in members):
+            return partial(_parse_text, annotation)
+        case _:
+            return partial(from_json, kind=annotation)
+
+
+def item_type(annotation: Any) -> Any:
+    """Return the `T` of `list[T]` or `MqttMessage[T]`, or `Any` if it is omitted."""
+    return next(iter(get_args(_without_metadata(annotation))), Any)
+
+
+def is_list(annotation: Any) -> bool:
+    """Return whether an annotation describes a list of any length."""
+    return isinstance(inspect.type_info(_without_metadata(annotation)), inspect.ListType | inspect.AnyType)
+
+
+def _without_metadata(annotation: Any) -> Any:
+    if get_origin(annotation) is Annotated:
+        return get_args(annotation)[0]
+    return annotation
+
+
+def _parse_text(annotation: Any, payload: bytes) -> Any:
+    return msgspec.convert(payload.decode(), annotation)
