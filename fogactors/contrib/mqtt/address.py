@@ -20,6 +20,17 @@ _INVALID_URL: Final = (
 )
 
 
+class _ClosingTlsSocket(ssl.SSLSocket):
+    """A socket that closes itself if its handshake fails, because paho would leave it open."""
+
+    def do_handshake(self, block: bool = False) -> None:
+        try:
+            super().do_handshake(block)
+        except OSError:
+            self.close()
+            raise
+
+
 @dataclass(frozen=True, slots=True)
 class MqttTlsFiles:
     """The files for a TLS connection. They are read for each connection, so a client does not need them."""
@@ -31,6 +42,7 @@ class MqttTlsFiles:
     def context(self) -> ssl.SSLContext:
         """Create a context that verifies the broker's certificate and name. Raises `OSError`."""
         context = ssl.create_default_context(cafile=self.ca_file)
+        context.sslsocket_class = _ClosingTlsSocket
         if self.cert_file is not None:
             context.load_cert_chain(self.cert_file, self.key_file, password="")  # Never prompt for a passphrase.
         return context
