@@ -60,7 +60,7 @@ def lowest_requirements() -> list[str]:
     """Return the runtime dependencies, pinned to their lower bounds."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    requirements = [*project["dependencies"], *extras["web"], *extras["celery"]]
+    requirements = [*project["dependencies"], *extras["web"], *extras["celery"], *extras["mqtt"]]
     # The oldest Starlette needs an older FastAPI, and its test client needs httpx.
     requirements += ["fastapi==0.129.0", "httpx"]
     return [re.sub(r">=([\d.]+)[^;]*", r"==\1", each) for each in requirements]

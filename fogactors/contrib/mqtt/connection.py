@@ -30,7 +30,7 @@ try:
     from paho.mqtt.reasoncodes import ReasonCode
     from paho.mqtt.subscribeoptions import SubscribeOptions
 except ImportError as error:
-    raise ImportError("cannot receive MQTT messages: paho-mqtt 2 is not installed; install the [mqtt] extra") from error
+    raise ImportError("cannot receive MQTT messages: paho-mqtt is not installed; install the [mqtt] extra") from error
 
 CONNECT_S: Final = 10.0
 """The timeout for connecting and logging in, in seconds."""
