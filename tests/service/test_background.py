@@ -11,11 +11,14 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors import Actor, ActorSystem, ChildSpec, Event, Service, SupervisorSpec, use
+from fogactors import Actor, ActorSystem, ChildSpec, Event, Service, SupervisorSpec, report_job_problem, use
 from fogactors.core import ActorExited, SupervisorPaused
 from fogactors.embedded.store.registry import local_store
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, UsageError
+from fogactors.roles import singleton
 from fogactors.roles.background import CoroutineActor
+from fogactors.service.client.direct import DirectClient
+from fogactors.store.transport import Transport
 from fogactors.testing import eventually
 from tests.ops.test_problems import told
 from tests.support.errors import Mentions
@@ -243,3 +246,65 @@ async def test_status_reports_job_that_keeps_failing(shop):
 
     async with shop.testing(roles=("heartbeat",)) as system:
         await eventually(is_reported, "the problem", WAIT_S)
+
+
+@pytest.mark.parametrize("clears", [True, False], ids=["cleared", "returned"])
+async def test_status_reports_a_job_problem_until_it_ends(shop, clears):
+    is_fixed = asyncio.Event()
+
+    @shop.background(name="camera")
+    async def watch() -> None:
+        report_job_problem("no signal")
+        await is_fixed.wait()
+        if clears:
+            report_job_problem(None)
+            await anyio.sleep_forever()
+
+    async def is_reported() -> bool:
+        problems = told(processes=await local_store(system.store).heartbeats())
+        return Mentions("job_problem", "shop.camera", "no signal") in problems
+
+    async def is_resolved() -> bool:
+        return not await is_reported()
+
+    async with shop.testing(roles=("heartbeat",)) as system:
+        await eventually(is_reported, "the problem", WAIT_S)
+        is_fixed.set()
+        await eventually(is_resolved, "the recovery", WAIT_S)
+
+
+async def test_reporting_a_problem_requires_a_job():
+    with pytest.raises(UsageError):
+        report_job_problem("no signal")
+
+
+async def test_singleton_runs_only_while_it_holds_the_claim(shop, seen, monkeypatch):
+    monkeypatch.setattr(singleton, "POLL_S", 0.01)
+
+    @shop.background(singleton=True)
+    async def watch() -> None:
+        seen.append("started")
+        try:
+            await anyio.sleep_forever()
+        finally:
+            await asyncio.sleep(0)
+            seen.append("stopped")
+
+    async with shop:
+        await until(seen, "started")
+        transport = await shop.internals.connection.run(transport_of)
+        await transport.command("take over", "SET", "fog:beat:@job:shop.watch", "another worker")
+        await until(seen, "stopped")
+        assert seen == ["started", "stopped"]
+
+        await transport.command("release", "DEL", "fog:beat:@job:shop.watch")
+        await eventually(lambda: seen.count("started") == 2, "the restart", WAIT_S)
+
+
+async def transport_of(client: DirectClient) -> Transport:
+    return client.store.transport
+
+
+async def test_supervision_tree_cannot_be_a_singleton(shop):
+    with pytest.raises(ConfigError, match="requires a function"):
+        shop.background(ChildSpec(id="camera", factory=Actor), singleton=True)
