@@ -20,15 +20,10 @@ SUBSCRIBED = "Sending SUBACK to fogactors-site"
 CONNECTED = "Sending CONNACK to fogactors-site"
 
 
-@pytest.mark.parametrize(
-    ("topic", "total", "kills"),
-    [
-        ("batched/roof", 20_000, 5),
-        ("single/roof", 3_000, 1),
-        pytest.param("single/roof", 20_000, 5, marks=pytest.mark.slow),
-    ],
-)
-async def test_readings_survive_kills_of_the_site(site: SensorSite, topic: str, total: int, kills: int):
+@pytest.mark.parametrize("topic", ["single/roof", "batched/roof"])
+async def test_readings_survive_kills_of_the_site(site: SensorSite, topic: str):
+    total = 20_000
+    kills = 5
     async with running(Mosquitto("max_queued_messages 100000")) as mosquitto:
         site.install(mosquitto.url)
         process = site.up()
@@ -44,7 +39,7 @@ async def test_readings_survive_kills_of_the_site(site: SensorSite, topic: str, 
             process.signal_all(signal.SIGKILL)
             await process.wait()
             process = site.up()
-        await site.wait_for(total, timeout=600)
+        await site.wait_for(total, timeout=300)
 
     saved = site.saved()
     print(f"{saved.total() - total} duplicates in {time.monotonic() - started_at:.0f} s")  # noqa: T201
@@ -168,3 +163,22 @@ async def test_each_edge_site_forwards_from_its_own_broker(tmp_path, mosquitto: 
                 return any("no connection to the MQTT broker" in text for text in (await fleet.problems()).values())
 
             await eventually(is_reported, "the site's problem at the center", WAIT_S)
+
+
+async def test_full_backlog_leaves_messages_in_mosquitto(tmp_path, mosquitto: Mosquitto):
+    readings = [f"{number:04000}" for number in range(600)]
+    with Fleet.open(tmp_path) as fleet:
+        await fleet.start_center()
+        async with TcpProxy.to_url(fleet.center.amqp_url) as uplink:
+            uplink.refusing = True
+            edge = await fleet.add_site("north", "--address", f"127.0.0.1:{uplink.port}")
+            edge.write_code(EDGE_APP.format(url=mosquitto.url))
+            process = edge.start(UPLINK__BUDGET_MB="1")
+            await logged(mosquitto, "Sending SUBACK to fogactors-cams")
+            await publish(mosquitto, "readings", *readings)
+            await process.line("cannot send to task save: QueueFull", WAIT_S)
+            assert count_logged(mosquitto, "Received PUBACK from fogactors-cams") < len(readings)
+
+            uplink.refusing = False
+            await eventually(lambda: len(fleet.saved()) == len(readings), "the readings", WAIT_S)
+            await process.line("JobRecovered", WAIT_S)
