@@ -172,8 +172,8 @@ class Fleet:
                 fog.clean_up()
                 print(fog.transcript())  # noqa: T201 - pytest shows this if the test fails
 
-    async def start_center(self) -> None:
-        (self.fog.folder / "hub_app.py").write_text(HUB)
+    async def start_center(self, source: str = HUB) -> None:
+        (self.fog.folder / "hub_app.py").write_text(source)
         options = ("--data", "data", "--listen", self.center.address, "--processes", "1")
         self.process = self.fog.start("up", "hub_app:hub", *options, **_machine(self.fog.folder))
         await self.process.line("the server is up", WAIT_S)
