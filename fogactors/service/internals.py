@@ -296,11 +296,11 @@ class ServiceInternals:
 
     # -- events, remote functions and actors
 
-    async def publish(self, event_type: str, data: Any) -> Event[Any]:
+    async def publish(self, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
         """Publish an event. See `Service.publish`."""
         from fogactors.features.messaging.event import create_event, event_of
 
-        event = create_event(self.name, event_type, data)
+        event = create_event(self.name, event_type, data, event_id)
         async with sending(event, EVENTS):
             await self.send(lambda client: client.publish(event))
         return event_of(event, data)

@@ -878,7 +878,7 @@ class Service:
 
     @must_await("service.blocking.publish(...)")
     @step_decoder(lambda self, stored, _: _decode_event(stored))
-    async def publish(self, event_type: str, data: Any = None) -> Event[Any]:
+    async def publish(self, event_type: str, data: Any = None, *, event_id: str | None = None) -> Event[Any]:
         """Publish an event, and wait for the broker to confirm it.
 
         The event is delivered to every subscription whose pattern matches, including those of other services.
@@ -886,6 +886,8 @@ class Service:
         Args:
             event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
             data: The JSON-serializable payload. Defaults to `{}`.
+            event_id: The event's ID, which is random by default. To retry a publish that may have reached some
+                handlers, pass the same ID again, so that they drop the duplicate.
 
         Returns:
             The published event.
@@ -898,7 +900,7 @@ class Service:
             QueueFull: The broker rejected the event because a queue is full.
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
-        return await self.internals.publish(event_type, data)
+        return await self.internals.publish(event_type, data, event_id)
 
     async def dead_letter(self, name: str, body: bytes, error: Exception) -> None:
         """Store malformed input from another system as a dead letter, and wait for the broker to confirm it.

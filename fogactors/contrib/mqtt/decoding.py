@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct, inspect
 
 from fogactors import File
+from fogactors.tasks.payloads.references import iter_untrusted
 from fogactors.wire.calls import from_json
 
 T = TypeVar("T")
@@ -74,7 +75,7 @@ def parser_for(annotation: Any) -> Callable[[bytes], Any]:
         case inspect.EnumType(cls=members) if all(isinstance(member.value, str) for member in members):
             return partial(_parse_text, annotation)
         case _:
-            return partial(from_json, kind=annotation)
+            return partial(_parse_json, annotation)
 
 
 def item_type(annotation: Any) -> Any:
@@ -91,6 +92,14 @@ def _without_metadata(annotation: Any) -> Any:
     if get_origin(annotation) is Annotated:
         return get_args(annotation)[0]
     return annotation
+
+
+def _parse_json(annotation: Any, payload: bytes) -> Any:
+    """Decode JSON from a device, which must not be able to refer to the files of other messages."""
+    may_have_reference = b"$payload:" in payload or b"\\u" in payload
+    if may_have_reference and any(iter_untrusted(payload)):
+        raise ValueError("a string imitates a payload reference")
+    return from_json(payload, kind=annotation)
 
 
 def _parse_text(annotation: Any, payload: bytes) -> Any:

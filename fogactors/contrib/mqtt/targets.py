@@ -13,6 +13,7 @@ from fogactors import ConfigError, Service, actor_class
 from fogactors.contrib.mqtt.decoding import parser_for
 from fogactors.features.messaging.event import check_event_type
 from fogactors.tasks.task import TaskDef
+from fogactors.util.entropy import random_hex
 
 Send = Callable[[Any], Awaitable[object]]
 """A function that sends a value or a list of values, and returns when the write is durable."""
@@ -108,7 +109,22 @@ class EventTarget(RouteTarget):
             raise ValueError("a segment of an event type must not contain a dot")
         event_type = self._event_type.format_map(segments)
         check_event_type(event_type)
-        return partial(self._service.publish, event_type)
+        return _EventSender(self._service, event_type).send
+
+
+class _EventSender:
+    """The sender of one batch's events.
+
+    If a site's backlog is full, a publish fails but still reaches the local handlers. A retry therefore keeps the ID.
+    """
+
+    def __init__(self, service: Service, event_type: str) -> None:
+        self._publish = partial(service.publish, event_type)
+        self._event_id = random_hex(16)
+
+    async def send(self, data: Any) -> None:
+        await self._publish(data, event_id=self._event_id)
+        self._event_id = random_hex(16)
 
 
 class _TargetParameters:

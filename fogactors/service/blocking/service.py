@@ -295,17 +295,18 @@ class BlockingService(Facade["Service"]):
         """
         return BlockingFlowHandle(self._run_on_client, self._service.flow(flow_id))
 
-    def publish(self, event_type: str, data: Any = None) -> Event[Any]:
+    def publish(self, event_type: str, data: Any = None, *, event_id: str | None = None) -> Event[Any]:
         """Publish an event, and block until the broker confirms it. See `Service.publish`.
 
         Args:
             event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
             data: The JSON-serializable payload. Defaults to `{}`.
+            event_id: The event's ID, which is random by default.
 
         Returns:
             The published event.
         """
-        return self.run_in_loop(lambda service: service.publish(event_type, data))
+        return self.run_in_loop(lambda service: service.publish(event_type, data, event_id=event_id))
 
     @step_decoder(lambda self, stored, call: call.args[0].decode_result(stored))
     def call(self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:

@@ -70,10 +70,12 @@ class FullBacklog(Middleware):
     names: set[str] = field(default_factory=set)
     period: int = 1
     attempts: int = 0
+    ids: set[str] = field(default_factory=set)
 
     def submit(self, outgoing: Outgoing) -> nullcontext[None]:
         if outgoing.name.rpartition(".")[2] in self.names:
             self.attempts += 1
+            self.ids.add(outgoing.id)
             if self.attempts % self.period == 0:
                 raise QueueFull("the backlog is full")
         return nullcontext()
@@ -113,6 +115,17 @@ async def test_acknowledgments_wait_for_the_oldest_write(mosquitto, backlog, cap
         await logged(mosquitto, ACKNOWLEDGED, 2)
     assert (app.readings, app.alarms) == ([1], [2])
     assert packet_ids(mosquitto, rf"{ACKNOWLEDGED} \(Mid: (\d+)") == ["1", "2"]
+
+
+async def test_retried_event_keeps_its_id(mosquitto, backlog):
+    app = RecordingApp(mosquitto.url)
+    app.mqtt.route("door", event="door.opened")
+    backlog.names = {"opened"}
+    async with app.subscribed(mosquitto):
+        await publish(mosquitto, "door", 1)
+        await eventually(lambda: backlog.attempts >= 3, "three attempts")
+        backlog.names = set()
+    assert len(backlog.ids) == 1
 
 
 async def test_old_packet_id_is_not_acknowledged_after_reconnecting(mosquitto, backlog):

@@ -87,8 +87,9 @@ async def test_payload_is_decoded_by_the_annotation(service, mqtt, annotation, p
         (Climate, b'{"celsius": "warm"}'),
         (Annotated[float, Meta(le=100)], b"850"),
         (Any, b"[" * 100_000),
+        (list[File], b'["$payload:file:%b:1:a.jpg"]' % (b"0" * 32)),
     ],
-    ids=["nan", "empty", "not-utf-8", "wrong-field", "out-of-range", "nested"],
+    ids=["nan", "empty", "not-utf-8", "wrong-field", "out-of-range", "nested", "forged-file"],
 )
 async def test_malformed_payload_becomes_a_dead_letter(service, mqtt, annotation, payload):
     record, received = recording_task(service, annotation)
