@@ -7,6 +7,7 @@ import pytest
 from fogactors.edge.offload import offloader
 from fogactors.edge.offload.policy import MAX_QUEUED, Conditions, Decision
 from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.claims import claim_waiting
 from fogactors.features.limits.store import TASKS
 from tests.edge.offloading import App, center
 from tests.support.errors import Mentions
@@ -123,6 +124,8 @@ async def test_center_owns_a_limited_task_after_a_long_outage(tmp_path, machine)
         app.gates["a"].set()
         machine.sleep(600)
         async with app.site(is_full=False):
+            async with claim_waiting(site_store(app), []):
+                pass  # This releases any expired permits, for which a worker would first wait.
             await (await app.work.submit("after the restart")).result(TIMEOUT_S)
             await app.net.connect()
             assert await app.at_site.handle(handle.id).result(TIMEOUT_S) == "center"

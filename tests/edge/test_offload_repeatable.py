@@ -91,6 +91,16 @@ async def test_reclaimed_task_expires_at_the_site(tmp_path, options, machine):
         assert "site" not in app.places("a")
 
 
+async def test_expired_limited_task_does_not_wait_for_a_turn(tmp_path, machine):
+    async with center(tmp_path, repeatable=True, rate="1/h") as app, app.site(is_full=False):
+        await (await app.work.options(offload=False).submit("first")).result(TIMEOUT_S)
+        handle = await start_at_center(app, "a", deadline_s=100)
+        machine.sleep(101)
+        await app.net.disconnect()
+        with pytest.raises(TaskExpired):
+            await handle.result(TIMEOUT_S)
+
+
 @pytest.mark.usefixtures("short_timeout")
 async def test_site_outcome_cancels_the_late_central_run(tmp_path, options):
     async with center(tmp_path, **options) as app, app.site():

@@ -405,7 +405,8 @@ FEATURES = [
         call("limits.unfinished", st.lists(task, max_size=2)),
         call("limits.load", task),
         call("limits.withdraw", task, one("q")),
-        call("limits.settle", st.builds(Release, permit, st.booleans())),
+        call("limits.requeue", permit, may_have_run=st.booleans()),
+        call("limits.finish", permit),
         call("backlogs"),
     ],
     [

@@ -9,7 +9,7 @@ from typing import Final
 from fogactors.edge.files import HOLD_S
 from fogactors.edge.offload.sources import OffloadCandidate
 from fogactors.embedded.journal import Journal
-from fogactors.features.limits.store import Entry, Release
+from fogactors.features.limits.store import Entry
 from fogactors.features.limits.waiting import WaitingLine, WaitingStore, limit_of
 from fogactors.store import Store
 
@@ -37,13 +37,11 @@ class FairQueueLocation:
         pass
 
     async def requeue(self, *, may_have_run: bool) -> None:
-        await self._settle(Release(self.permit, has_started=may_have_run))
+        await self.store.requeue(self.permit, may_have_run=may_have_run)
+        self.journal.drop(PERMITS, self.task_id)
 
     async def remove(self) -> None:
-        await self._settle(Release(self.permit, is_finished=True))
-
-    async def _settle(self, release: Release) -> None:
-        await self.store.settle(release)
+        await self.store.finish(self.permit)
         self.journal.drop(PERMITS, self.task_id)
 
 
@@ -117,9 +115,15 @@ class LimitedTasks:
     async def withdraw(self, task: OffloadCandidate) -> FairQueueLocation | None:
         """Hide a task from the workers. Return `None` if it has started in the meantime."""
         task_id = task.message.id
-        permit = await self._store.withdraw(task_id, task.queue)
-        if permit is None:
+        grant = await self._store.withdraw(task_id, task.queue)
+        if grant is None:
             return None
+        permit = grant.permit
+        is_eligible = OffloadCandidate.parse(task.queue, grant.body, grant.entry.content_type) is not None
+        if grant.entry.is_redelivered or not is_eligible:
+            await self._store.requeue(permit, may_have_run=False)
+            return None
+
         # Until the journal has the permit, its short lease ensures that a crash cannot strand the task.
         self._journal.put(PERMITS, task_id, permit.encode())
         self._saved_permits[task_id] = permit
@@ -128,13 +132,17 @@ class LimitedTasks:
         if is_lost:
             self._journal.drop(PERMITS, task_id)
             return None
-        return self._location(task_id, permit)
+        return self._location(task_id, permit, task)
 
     async def orphans(self) -> AsyncIterator[tuple[OffloadCandidate | None, FairQueueLocation]]:
         """Yield the withdrawn tasks that no handover owns, because of a restart or an error."""
         for task_id, permit in list(self._saved_permits.items()):
-            yield await self._load(task_id), self._location(task_id, permit)
+            task = await self._load(task_id)
+            yield task, self._location(task_id, permit, task)
             del self._saved_permits[task_id]
 
-    def _location(self, task_id: str, permit: str) -> FairQueueLocation:
-        return FairQueueLocation(self._store, self._journal, task_id, permit, self._journal.timeline.now())
+    def _location(self, task_id: str, permit: str, task: OffloadCandidate | None) -> FairQueueLocation:
+        saved_at = self._journal.timeline.now()
+        if task is not None and task.message.clock_offset is not None:  # Any later downtime counts toward the deadline.
+            saved_at = min(saved_at, task.message.created.timestamp() - task.message.clock_offset)
+        return FairQueueLocation(self._store, self._journal, task_id, permit, saved_at)

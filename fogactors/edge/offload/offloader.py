@@ -73,6 +73,8 @@ class Offloader:
         self._paused: set[str] = set()
         self._changed = asyncio.Event()
         self._handovers: dict[str, Handover] = {}
+        self._sending: list[Handover] = []
+        """The handovers that may still compete for the link."""
         self._unstarted: list[Handover] = []
         """The handovers that `run` must start. anyio cannot start a task in a protocol callback."""
         self._limited = LimitedTasks(local.store, journal)
@@ -291,7 +293,8 @@ class Offloader:
         """Return the decision to offload a task that would wait for `wait_s` seconds, or `None` to keep it."""
         site = self._site
         is_too_large = self._is_too_large(task)
-        sending = [handover.task for handover in self._handovers.values() if handover.is_sending]
+        self._sending = [handover for handover in self._sending if handover.is_sending]
+        sending = [handover.task for handover in self._sending]
         budget = math.inf
         if not is_too_large:
             budget = site.uplink.settings.uplink.offload_mb * 2**20 - self.spent - sum(other.size for other in sending)
@@ -381,6 +384,7 @@ class Offloader:
     def _add(self, handover: Handover) -> None:
         self._handovers[handover.task.message.id] = handover
         self._unstarted.append(handover)
+        self._sending.append(handover)
 
     def _start_handovers(self) -> None:
         while self._unstarted:
@@ -390,6 +394,7 @@ class Offloader:
         task_id = handover.task.message.id
         await handover.run()
         del self._handovers[task_id]
+        self._sending = [other for other in self._sending if other.is_sending]
         self._site.inbox.forget_result(task_id)
         self._measure_unfinished()
 

@@ -181,6 +181,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     Attributes:
         has_failed: Whether the claim counts as a failed delivery.
         is_kept: Whether the permit is still needed, because a thread of the task is still running.
+        keeps_deadline: Whether a task that was claimed without a turn must be dismissed again if it has expired.
     """
 
     permit: str
@@ -188,6 +189,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     has_started: bool = False
     has_failed: bool = False
     is_kept: bool = False
+    keeps_deadline: bool = False
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -288,10 +290,13 @@ class LimitStore(FeatureStore):
     full.
     """
 
-    async def exchange(self, request: Request, bodies: Sequence[bytes] = ()) -> Reply:
-        """Carry out a request. `bodies` has the message of each of its entries."""
+    async def exchange(self, request: Request, bodies: Sequence[bytes] = (), *, durable: bool = True) -> Reply:
+        """Carry out a request. `bodies` has the message of each of its entries.
+
+        Unless `durable` is true, the embedded store replies without waiting for its journal.
+        """
         positions, backup_id, claims, waits = await _EXCHANGE.run(
-            self.transport, "exchange limited tasks", request=request, bodies=bodies
+            self.transport, "exchange limited tasks", request=request, bodies=bodies, durable=durable
         )
         grants = [
             Grant(permit.decode(errors="replace"), _decode_entry(entry), body, bool(at_once), bool(is_unowned))

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import json
 
 from fogactors.features.limits.backlogs import KeyState, LimitState
 from fogactors.features.limits.backups import SavedTask
-from fogactors.features.limits.store import BODIES, KEY_STATES, TASKS, Entry, LimitStore, Release, Request
+from fogactors.features.limits.store import BODIES, KEY_STATES, TASKS, Entry, Grant, LimitStore, Release, Reply, Request
 from fogactors.store.scripts import LuaScript
 from fogactors.tasks.limit import LEASE_S
 from fogactors.util.entropy import random_hex
@@ -88,24 +88,20 @@ class WaitingStore(LimitStore):
         body = await self.transport.command("read a limited task", "HGET", BODIES, task_id, durable=False)
         return SavedTask(entries[task_id], body) if entries and body else None
 
-    async def withdraw(self, task_id: str, queue: str) -> str | None:
-        """Claim a task that has never started, and return its permit. Return `None` if the task is not waiting."""
-        request = Request(
-            service="",
-            holder=random_hex(8),
-            number=1,
-            received=0,
-            lease_s=LEASE_S,
-            dismissals=[task_id],
-            slots={queue: 0},
-        )
-        for grant in (await self.exchange(request)).grants:
-            if grant.entry.attempt == 1 and not grant.entry.is_redelivered:
-                return grant.permit
-            await self.settle(Release(grant.permit))
-        return None
+    async def withdraw(self, task_id: str, queue: str) -> Grant | None:
+        """Claim a task regardless of its limit. Return `None` if the task is not waiting."""
+        reply = await self._exchange_once(dismissals=[task_id], slots={queue: 0})
+        return next(iter(reply.grants), None)
 
-    async def settle(self, release: Release) -> None:
-        """Finish a withdrawn task, or return it to its position. This is safe to repeat."""
-        request = Request(service="", holder=random_hex(8), number=1, received=0, lease_s=LEASE_S, releases=[release])
-        await self.exchange(request)
+    async def requeue(self, permit: str, *, may_have_run: bool) -> None:
+        """Return a withdrawn task to its position. This is safe to repeat."""
+        await self._exchange_once(releases=[Release(permit, has_started=may_have_run, keeps_deadline=True)])
+
+    async def finish(self, permit: str) -> None:
+        """Delete a withdrawn task. This is safe to repeat."""
+        await self._exchange_once(releases=[Release(permit, is_finished=True)])
+
+    async def _exchange_once(self, **changes: Any) -> Reply:
+        request = Request(service="", holder=random_hex(8), number=1, received=0, lease_s=LEASE_S, **changes)
+        # On a full disk, a durable request would take effect but raise an error, and its permit would be lost.
+        return await self.exchange(request, durable=False)

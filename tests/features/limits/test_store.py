@@ -13,7 +13,6 @@ from fogactors.features.limits.store import (
     READY,
     RESERVED_S,
     TOGETHER_S,
-    Release,
     Rule,
     ScheduleDue,
 )
@@ -51,9 +50,9 @@ async def run_all(holder: Holder, slots: int = 1) -> list[str]:
 async def test_withdrawn_task_survives_maintenance(store, first):
     await first.add(entry("a", UNLIMITED))
     waiting = WaitingStore(store)
-    permit = await waiting.withdraw("a", QUEUE)
+    grant = await waiting.withdraw("a", QUEUE)
     await waiting.announce("shop", "owner", 0, {}, 30)
-    await waiting.settle(Release(permit))
+    await waiting.requeue(grant.permit, may_have_run=False)
     assert await first.claim() == ["a"]
 
 

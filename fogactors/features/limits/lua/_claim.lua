@@ -34,7 +34,7 @@ local function finish(permit)
 end
 
 -- Releases a permit. If its task has not finished, the task returns to its position in its list.
-local function release(permit, has_started, has_failed, is_finished)
+local function release(permit, has_started, has_failed, is_finished, keeps_deadline)
   if call('ZREM', CLAIMS, permit) == 0 then return end
   local key, turn = parse(permit)
   if key ~= '' then
@@ -52,7 +52,8 @@ local function release(permit, has_started, has_failed, is_finished)
   if not task then return end
   if has_failed then task.failures = (task.failures or 0) + 1 end
   if has_failed or has_started then task.is_redelivered = true end
-  if key == '' and (task.expires or math.huge) <= now then task.expires = nil end -- The worker did not expire it.
+  local was_dismissed = key == '' and not keeps_deadline
+  if was_dismissed and (task.expires or math.huge) <= now then task.expires = nil end -- The worker did not expire it.
   store(TASKS, task.id, task)
   if task.is_replaced then return dismiss(task, now) end
   update_list('ZADD', task)

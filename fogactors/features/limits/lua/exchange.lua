@@ -14,7 +14,9 @@ local function release_permits(last)
   end
   for _, each in ipairs(request.releases) do
     if each.is_finished then finish(each.permit) end
-    if not each.is_kept then release(each.permit, each.has_started, each.has_failed, each.is_finished) end
+    if not each.is_kept then
+      release(each.permit, each.has_started, each.has_failed, each.is_finished, each.keeps_deadline)
+    end
   end
   if is_due[CLAIMS] then
     for _, permit in ipairs(call('ZRANGE', CLAIMS, '-inf', now, 'BYSCORE', 'LIMIT', 0, BATCH)) do
