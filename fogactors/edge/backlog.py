@@ -32,6 +32,7 @@ from fogactors.embedded.journal import Journal
 from fogactors.errors import WireError
 from fogactors.runtime.config.tables import BACKLOG_MB, UplinkSettings
 from fogactors.tasks.payloads.disk import disk_space
+from fogactors.tasks.payloads.index import event_holder
 from fogactors.tasks.payloads.references import has_references, total_size
 from fogactors.wire.binary import format_size
 from fogactors.wire.codec import decode
@@ -215,7 +216,7 @@ class Backlog:
         with suppress(WireError):
             event = decode(message.body, EventMessage, message.content_type)
             if set(self.broker.queues_for(EVENTS, event.event_type, message)) <= {EVENT_QUEUE}:
-                self.files.release(f"event {event.event_id}")
+                self.files.release(event_holder(event.event_id).name)
 
     def _declare_event_queue(self) -> None:
         # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from fogactors.embedded.broker.channel import StoredMessage
 from fogactors.embedded.broker.queue import MemoryQueue
@@ -80,7 +81,8 @@ class BacklogFiles:
         for files in entries:
             if files.message_id in queued and files.message_id not in self._messages:
                 self._add(files)
-            else:
+            else:  # The entry must not match a later message that reuses its ID.
+                self._journal.put(_KIND, files.holder, msgpack.encode(replace(files, message_id=0)))
                 self.release(files.holder)
 
     def size_of(self, message_id: int) -> int:

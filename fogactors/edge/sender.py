@@ -24,13 +24,14 @@ from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
-from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.index import Holder, event_holder
+from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.payloads.retries import PERMANENT
 from fogactors.util.clock import utc_now
 from fogactors.util.timeline import STEP_S
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
-from fogactors.wire.messages import ActorBatch, ActorMessage, ErrorInfo, TaskMessage, TaskResult
+from fogactors.wire.messages import ActorBatch, ActorMessage, ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.wire.operations import CancelRequest, Parcel
 from fogactors.wire.topology import DLX
 from fogactors.wire.work import actor_service
@@ -61,6 +62,8 @@ class UplinkSender:
         saved = backlog.journal.entries.get(_CANCELLATIONS, {})
         self._cancelled = {task_id: bool(value) for task_id, (_, value) in saved.items()}
         """Whether the center has confirmed each cancellation, by task ID."""
+        self._outside_backlog: set[str] = set()
+        """The cancelled tasks that were never in the backlog."""
         self._uploads: dict[anyio.CancelScope, str] = {}
         """The ID of the task that each upload in progress belongs to."""
 
@@ -123,8 +126,10 @@ class UplinkSender:
                 await self._dead_letter(outbound.delivery, failures.pop(outbound.delivery))
         return [failures.get(outbound.delivery) for outbound in outgoing]
 
-    async def cancel(self, task_id: str) -> None:
+    async def cancel(self, task_id: str, *, may_be_in_backlog: bool = True) -> None:
         """Withdraw a task from the backlog, and save the cancellation for `send_cancellations`."""
+        if not may_be_in_backlog:
+            self._outside_backlog.add(task_id)
         self._save_cancellation(task_id, is_sent=False)
         for upload, owner in self._uploads.items():
             if owner == task_id:
@@ -139,15 +144,21 @@ class UplinkSender:
     async def send_cancellations(self) -> None:
         """Send the saved cancellations until cancelled. Delete them once the backlog cannot contain their tasks."""
         while True:
+            self._delete_cancellations()
             for task_id, is_sent in tuple(self._cancelled.items()):
                 if not is_sent:
                     [error] = await attempt_all(partial(self._uplink.request, returns=Parcel), [CancelRequest(task_id)])
                     if error is None or is_permanent(error):
                         self.confirm_cancellation(task_id)
-                elif not self._backlog.size:
-                    del self._cancelled[task_id]
-                    self._backlog.journal.drop(_CANCELLATIONS, task_id)
             await anyio.sleep(CHECK_S)
+
+    def _delete_cancellations(self) -> None:
+        is_empty = not self._backlog.size
+        for task_id, is_sent in tuple(self._cancelled.items()):
+            if is_sent and (is_empty or task_id in self._outside_backlog):
+                del self._cancelled[task_id]
+                self._outside_backlog.discard(task_id)
+                self._backlog.journal.drop(_CANCELLATIONS, task_id)
 
     async def drop(self, batch: Batch) -> Errors:
         """Record that the tasks in a batch were dropped from the backlog."""
@@ -166,19 +177,19 @@ class UplinkSender:
         """Record that tasks in the backlog have missed their deadlines."""
         text = "its deadline passed while it was waiting for the uplink"
         await attempt_all(self._record, [_expired(task, text, stored.returns > 0) for task, stored in tasks])
+        for task, _ in tasks:
+            if has_references(task.args):  # The result does not release them if the store is too full to record it.
+                await self._uplink.payloads.release(task.id)
 
     async def _release_files(self, delivery: MemoryDelivery, task: TaskMessage | None) -> None:
         """Release the holders that the sender of a message has created."""
         if not has_references(delivery.body):
             return
-        if task is not None:
-            await self._uplink.payloads.release(task.id)
-        elif delivery.queue == EVENT_QUEUE:
+        if delivery.queue == EVENT_QUEUE:
             self._backlog.release_event(delivery.stored.message)
-        elif actor_service(delivery.queue) is not None:
-            with suppress(WireError, *BAD_VALUE):
-                for message in json.decode(decode(delivery.body, ActorBatch).messages, type=list[ActorMessage]):
-                    await self._uplink.payloads.release(message_holder(message).name)
+            return
+        for holder in _holders_of(delivery, task):
+            await self._uplink.payloads.release(holder.name)
 
     def _save_cancellation(self, task_id: str, *, is_sent: bool) -> None:
         self._cancelled[task_id] = is_sent
@@ -205,6 +216,9 @@ class UplinkSender:
         settings = self._local.settings
         worker = f"{settings.node.name}/uplink"
         dead_letter = replace(unhandled(delivery, error, utc_now(), worker), attempts=0)
+        if references := find_references(delivery.body):  # The sender's holder may have expired during an outage.
+            for holder in _holders_of(delivery, _task_of(delivery)):
+                await self._uplink.payloads.renew(references, holder)
         result = result_of(dead_letter, try_decode_task(delivery))
         if result is not None:
             await self._record(result)
@@ -220,6 +234,19 @@ class UplinkSender:
             raise FogError("the site's own store is full; increase [store] memory_mb") from None
         except StoreUnavailable:
             return  # The disk is full. The journal saves the result once forwarding has freed some space.
+
+
+def _holders_of(delivery: MemoryDelivery, task: TaskMessage | None) -> list[Holder]:
+    """Return the holders that the sender of a message has created. A malformed message has none."""
+    if task is not None:
+        return [Holder(task.id, generation=task.generation)]
+    with suppress(WireError, *BAD_VALUE):
+        if delivery.queue == EVENT_QUEUE:
+            return [event_holder(decode(delivery.body, EventMessage).event_id)]
+        if actor_service(delivery.queue) is not None:
+            messages = json.decode(decode(delivery.body, ActorBatch).messages, type=list[ActorMessage])
+            return [message_holder(message) for message in messages if has_references(message.args)]
+    return []
 
 
 def _task_of(delivery: MemoryDelivery) -> TaskMessage | None:

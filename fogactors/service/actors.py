@@ -13,7 +13,7 @@ from msgspec import Raw
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
-from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
+from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, PayloadLost, StoreUnavailable
 from fogactors.features.actors.fallback import FallbackConsumer, FallbackQueue
 from fogactors.features.actors.files import FILES
 from fogactors.features.actors.host import RELEASE_S, Host, HostConfig
@@ -30,6 +30,8 @@ from fogactors.service.internals import internals_of
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.interception import sending
+from fogactors.tasks.payloads.index import event_holder, unsent_holder
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.process.target import services
 from fogactors.tasks.task import Work
 from fogactors.tasks.tiers import Amount
@@ -119,9 +121,7 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
         from fogactors.service import outcomes
 
         if kind == OUTGOING[EventMessage]:
-            event = decode(body, EventMessage)
-            outgoing = Message(body, type="event", correlation_id=event.correlation_id)
-            await client.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
+            await _publish_event(client, body)
         elif kind == RELEASE_KIND:
             await _release(client, message.holder or "")
         else:
@@ -129,6 +129,17 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
 
     service = own if name == own.name else _find(name)
     await service.connection.run(publish)
+
+
+async def _publish_event(client: DirectClient, body: bytes) -> None:
+    """Publish an event from an outbox. Its files change holders only now, because a site frees a rejected event's."""
+    event = decode(body, EventMessage)
+    with suppress(PayloadLost):  # This may be a repetition after a crash. Otherwise, the handlers report the loss.
+        await client.payloads.store_references(event.data, event_holder(event.event_id))
+    outgoing = Message(body, type="event", correlation_id=event.correlation_id)
+    await client.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
+    if has_references(event.data):
+        await client.payloads.release(unsent_holder(event.event_id).name)
 
 
 async def _release(client: DirectClient, holder: str) -> None:

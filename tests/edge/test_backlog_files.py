@@ -10,15 +10,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from fogactors import File, TaskExpired
+from fogactors import Durable, File, TaskExpired
 from fogactors.edge.site import Site
 from fogactors.errors import MessageTooLarge, QueueFull
+from fogactors.ops import enrollment
 from fogactors.runtime.config.settings import Settings
 from fogactors.tasks.payloads.config import MAX_AGE_S
+from fogactors.tasks.payloads.index import Shortage
 from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.topology import EVENTS, Binding, Queue, Topology
 from tests.edge.network import Network
 from tests.support.errors import raises
+from tests.support.machine import Machine
 from tests.support.polling import TIMEOUT_S, eventually
 from tests.tasks.payloads.support import MIB, clear_cache, limit_disk
 
@@ -68,6 +71,13 @@ async def has_photos(site: Site, count: int) -> None:
         return (await site.uplink.payloads.index.report()).size == count * PHOTO_BYTES
 
     await eventually(has_size, f"{count} stored photos")
+
+
+async def photos_after_cleanup(site: Site) -> int:
+    """Delete every file that has no holder, and return the number of the others."""
+    index = site.uplink.payloads.index
+    await index.sweep(Shortage(0, "result"), idle_s=1, max_age_s=MAX_AGE_S, dead_s=MAX_AGE_S)
+    return (await index.report()).size // PHOTO_BYTES
 
 
 async def test_lower_priorities_leave_space_for_an_alarm(tmp_path):
@@ -160,15 +170,46 @@ async def test_purge_frees_the_budget_of_files(tmp_path):
         assert site.backlog.size == 0
 
 
-async def test_file_outlasts_an_outage_of_two_weeks(tmp_path, machine):
+async def test_files_of_an_actors_events_are_freed_once_forwarded(tmp_path):
     async with offline(tmp_path) as net:
+
+        @net.cams.actor
+        class Camera(Durable):
+            async def capture(self) -> None:
+                await net.cams.publish("camera.photo.taken", photo())
+
         async with running_site(net) as site:
-            handle = await net.archive.submit(photo())
-            await net.hub.publish("local.photo", photo())  # This file expires, which shows that the reaper has run.
-            await site.backlog.files.update_holders(site.uplink.payloads)
-        machine.sleep(2 * MAX_AGE_S)
-        clear_cache()
-        async with running_site(net) as site, net.worker():
-            await has_photos(site, 1)
+            net.cams.url = net.cams.store = net.hub.url
+            async with net.site_worker(), net.cams:
+                await Camera.ref("door").ask(Camera.capture)
+                await eventually(lambda: site.backlog.files.size == PHOTO_BYTES)
+                await net.drain()
+                await has_photos(site, 0)
+
+
+async def wait_two_weeks(net: Network, site: Site, machine: Machine) -> None:
+    """Let the holders of senders expire, given a backlog with one photo."""
+    await site.backlog.files.update_holders(site.uplink.payloads)
+    machine.sleep(2 * MAX_AGE_S)
+    assert await photos_after_cleanup(site) == 1
+    clear_cache()
+
+
+async def test_file_outlasts_an_outage_of_two_weeks(tmp_path, machine):
+    async with offline(tmp_path) as net, running_site(net) as site:
+        handle = await net.archive.submit(photo())
+        await wait_two_weeks(net, site, machine)
+        async with net.worker():
             await net.drain()
-            assert await net.hub.handle(handle.id).result(TIMEOUT_S) == PHOTO_BYTES
+            assert await handle.result(TIMEOUT_S) == PHOTO_BYTES
+
+
+async def test_dead_letter_keeps_its_file_after_a_long_outage(tmp_path, machine):
+    async with offline(tmp_path) as net, running_site(net) as site:
+        await net.hub.publish("camera.photo.taken", photo())
+        await wait_two_weeks(net, site, machine)
+        enrolled = await enrollment.find_site(net.admin, "north")
+        await net.admin.store.sites.write(replace(enrolled, publishes=()))
+        await net.drain()
+        await site.backlog.files.update_holders(site.uplink.payloads)
+        assert await photos_after_cleanup(site) == 1

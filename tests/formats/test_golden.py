@@ -149,5 +149,7 @@ def test_released_join_token_is_accepted():
 
 def test_task_offloaded_by_0_3_still_belongs_to_the_center():
     """Version 0.3 saved a plain tuple, which the golden files do not describe."""
-    saved = msgpack.decode(b"\x92\xc3\xa4busy", type=SavedHandover)
+    entry = b"\x92\xc3\xa4busy"
+    saved = msgpack.decode(entry, type=SavedHandover)
+    assert msgpack.encode(saved) == entry
     assert saved == SavedHandover(is_accepted=True, reason="busy", is_repeatable=False)

@@ -48,7 +48,7 @@ from fogactors.store.results import duplicate_result
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.client.tracker import record_due_time
 from fogactors.tasks.interception import relayed
-from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.index import Holder, event_holder
 from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.placement import Placement
@@ -465,7 +465,7 @@ class SiteSubmissions:
         _shift(event, item, "timestamp")
         peer.require_payloads(bytes(event.data))
         if has_references(event.data):
-            await self._center.payloads.store_references(event.data, Holder(f"event {event.event_id}", "event"))
+            await self._center.payloads.store_references(event.data, event_holder(event.event_id))
         return event
 
     async def _take_room(self, queue: str, room: dict[str, tuple[int, bool]]) -> bool:

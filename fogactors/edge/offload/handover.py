@@ -33,7 +33,7 @@ from fogactors.store.statuses import StatusUpdate
 from fogactors.tasks.client.idempotency import scoped_key
 from fogactors.tasks.history import HistoryWriter, state_of
 from fogactors.tasks.payloads.index import Holder
-from fogactors.tasks.payloads.references import total_size
+from fogactors.tasks.payloads.references import find_references, total_size
 from fogactors.tasks.requests import CENTER, OFFLOADED, HeldTaskStatus
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import brief, error_info
@@ -55,8 +55,8 @@ KIND: Final = "offloaded"
 """The kind of the journal entries for the tasks that the center owns. Their keys are those of the locations."""
 
 
-class SavedHandover(Struct, frozen=True, array_like=True):
-    """The journal's entry for a task that the center owns."""
+class SavedHandover(Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The journal's entry for a task that the center owns. Version 0.3 can read it unless the task is repeatable."""
 
     is_accepted: bool
     reason: str
@@ -119,6 +119,7 @@ class Handover:
         """The reason for the latest transition, for the history."""
         self._is_reclaimed = False
         self._has_released_key = False
+        self._has_kept_files = False
         self._error: ErrorInfo | None = None
         self._quote: Quote | None = None
         """The reply with which the center accepted the task, unless the site has restarted since."""
@@ -342,8 +343,10 @@ class Handover:
 
         if site.uplink.is_connected:
             site.problem.report(error)
-        if self._is_sending and self.task.has_payloads:  # The next offer needs the files, however long the outage is.
-            await site.uplink.payloads.renew([], Holder(self.task.message.id, ttl_s=HOLD_S))
+        if self.task.has_payloads and not self._has_kept_files:  # The next offer needs them, even after a long outage.
+            self._has_kept_files = True
+            message = self.task.message
+            await site.uplink.payloads.renew(find_references(message.args), Holder(message.id, ttl_s=HOLD_S))
         self._is_sending = False
         await anyio.sleep(RETRY_S)
 
@@ -430,7 +433,7 @@ class Handover:
         result = await site.store.result(task_id)
         central = self._central_result
         if central is None:
-            await site.sender.cancel(task_id)
+            await site.sender.cancel(task_id, may_be_in_backlog=False)
             if self._is_reclaimed and site.uplink.is_connected and (unfinished := self.as_central_task()):
                 site.estimates.was_abandoned(unfinished)
 

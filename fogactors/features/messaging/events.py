@@ -42,7 +42,7 @@ from fogactors.store.connect import close_store, create_store
 from fogactors.store.idempotency import EVENT_PREFIX
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.client import Payloads
-from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.index import event_holder
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.util.clock import loop_time
@@ -243,7 +243,7 @@ class EventBus(Connected, EventBusOptions):
         :meta private:
         """
         timeout = self.publish_timeout_s if timeout is None else to_seconds(timeout)
-        await self.session.attach(event, "data", Holder(f"event {event.event_id}", "event"))
+        await self.session.attach(event, "data", event_holder(event.event_id))
         message = Message(encode(event), type="event", correlation_id=event.correlation_id)
         await self.session.publish(self.exchange, event.event_type, message, mandatory=False, timeout=timeout)
 

@@ -10,7 +10,7 @@ from fogactors.errors import UsageError
 from fogactors.features.actors.files import message_holder
 from fogactors.features.actors.turn import FLOW_KIND, MAX_MESSAGE_BYTES, ActorSnapshot, Turn, check_size
 from fogactors.service.client.deferring import DeferringClient
-from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.index import Holder, unsent_holder
 from fogactors.tasks.payloads.references import has_references
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import encode
@@ -74,8 +74,7 @@ class TurnClient(DeferringClient):
 
     async def publish(self, event: EventMessage) -> None:
         session = self._direct.session
-        # Publishing adds the event's usual holder, which an edge site releases if its backlog rejects the event.
-        await session.attach(event, "data", Holder(f"unsent {event.event_id}", "event"))
+        await session.attach(event, "data", unsent_holder(event.event_id))
         check_size(f"event {event.event_type}", len(encode(event)), session.max_body)
         self._turn.publish(self._direct.service, event.event_id, event)
 

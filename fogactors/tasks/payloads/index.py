@@ -12,7 +12,9 @@ task. The *maximum age* is `[payloads] max_age_s`.
 | `<dead letter id>` | `dead` | Until the dead letter expires, is purged or is replayed |
 | `result <task id>` | `result` | As long as the result, and the flow that it belongs to |
 | `steps <task id>` | `result` | As long as the task's steps |
-| `event <event id>` | `event` | For the maximum age |
+| `event <event id>` | `event` | For the maximum age, unless only an edge site's backlog receives the event |
+| `unsent <event id>` | `event` | Until an actor's outbox has published the event, or else for the maximum age |
+| `backlog <token>` | `task` | While a message is in the backlog of an edge site |
 | `call <request id>` | `task` | Until the reply has been read, or the call times out |
 | `actor-<message or timer id>` | `task` | Until a turn has removed the message or timer, or else for the maximum age |
 | `reply <message id>` | `result` | Until an actor's reply has been read, or has expired |
@@ -111,6 +113,16 @@ class Holder(Struct, frozen=True):
     generation: int = 0
     ttl_s: float | None = None
     delay_s: float = 0.0
+
+
+def event_holder(event_id: str) -> Holder:
+    """Return the holder of the payloads of a published event."""
+    return Holder(f"event {event_id}", "event")
+
+
+def unsent_holder(event_id: str) -> Holder:
+    """Return the holder of the payloads of an event that waits in an actor's outbox."""
+    return Holder(f"unsent {event_id}", "event")
 
 
 class StoredCopy(Struct, frozen=True):
