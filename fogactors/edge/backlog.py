@@ -30,7 +30,7 @@ from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.embedded.broker.shovel import Batch, Shovel
 from fogactors.embedded.journal import Journal
 from fogactors.errors import WireError
-from fogactors.runtime.config.tables import BACKLOG_MB, UplinkSettings
+from fogactors.runtime.config.tables import UplinkSettings
 from fogactors.tasks.payloads.disk import disk_space
 from fogactors.tasks.payloads.index import event_holder
 from fogactors.tasks.payloads.references import has_references, total_size
@@ -250,9 +250,10 @@ class Backlog:
 
 def _budget_bytes(settings: UplinkSettings, journal: Journal) -> int:
     """Return the budget. On a small disk, the default leaves half of the space for local tasks and the database."""
-    if settings.budget_mb:
-        return int(settings.budget_mb * 2**20)
-    return min(BACKLOG_MB * 2**20, disk_space(journal.path.parent).capacity // 2)
+    budget = int(settings.budget_mb * 2**20)
+    if settings.budget_mb != UplinkSettings().budget_mb:
+        return budget
+    return min(budget, disk_space(journal.path.parent).capacity // 2)
 
 
 def _read(log: QueueLog, ids: list[int]) -> Awaitable[tuple[int, dict[int, StoredMessage]]]:

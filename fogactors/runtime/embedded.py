@@ -16,7 +16,6 @@ from fogactors.embedded.journal import Journal
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import embedded_store
 from fogactors.runtime.config.settings import Settings
-from fogactors.runtime.config.tables import BACKLOG_MB
 from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.timekeeping import following_clock
 from fogactors.tasks.payloads.served import FOLDER, serve_folder
@@ -34,7 +33,7 @@ async def embedded_servers(
     With a journal, their data persists. Pass `is_shared=True` if other processes use them.
     """
     if settings.uplink.token:  # A site's backlog has a separate budget and overflow policy, which must apply first.
-        size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb or BACKLOG_MB)
+        size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
         settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
     tier_max_length = TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH
     topology = topology_of(settings, tier_max_length=tier_max_length)

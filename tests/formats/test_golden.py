@@ -152,4 +152,4 @@ def test_task_offloaded_by_0_3_still_belongs_to_the_center():
     entry = b"\x92\xc3\xa4busy"
     saved = msgpack.decode(entry, type=SavedHandover)
     assert msgpack.encode(saved) == entry
-    assert saved == SavedHandover(is_accepted=True, reason="busy", is_repeatable=False)
+    assert saved == SavedHandover(is_accepted=True, reason="busy")

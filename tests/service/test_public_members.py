@@ -13,6 +13,7 @@ def public_members(instance: object) -> set[str]:
 def test_service_has_only_the_listed_public_members():
     decorators = {"task", "resource", "every", "on", "rpc", "background", "actor"}
     others = {"name", "url", "store", "settings", "schedules", "lifespan", "blocking", "testing", "internals"}
+    others |= {"dead_letter"}
     assert public_members(Service("members")) == SHARED | decorators | others
 
 

@@ -55,12 +55,11 @@ KIND: Final = "offloaded"
 """The kind of the journal entries for the tasks that the center owns. Their keys are those of the locations."""
 
 
-class SavedHandover(Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The journal's entry for a task that the center owns. Version 0.3 can read it unless the task is repeatable."""
+class SavedHandover(Struct, frozen=True, array_like=True):
+    """The journal's entry for a task that the center owns."""
 
     is_accepted: bool
     reason: str
-    is_repeatable: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -108,7 +107,7 @@ class Handover:
         self._site = site
         self._decision = decision
         self._rank = rank_of(task.queue)
-        self._is_repeatable = task.message.repeatable and decision is not TOO_LARGE
+        self._is_repeatable = task.message.repeatable and decision != TOO_LARGE
         self._actions: deque[HandoverAction] = deque()
         self._working: anyio.CancelScope | None = None
 
@@ -134,7 +133,6 @@ class Handover:
         handover.stage = HandoverStage.ACCEPTED if saved.is_accepted else HandoverStage.OFFERED
         handover.accepted_at = loop_time() if saved.is_accepted else None
         handover._is_sending = False
-        handover._is_repeatable = saved.is_repeatable
         handover._has_released_key = task.message.unique_until == "started"
         handover.notify(HandoverEvent.LATE, "the site had restarted")
         return handover
@@ -385,7 +383,7 @@ class Handover:
         is_accepted = self.accepted_at is not None
         if not is_accepted:
             self.location.prepare_restore()
-        saved = SavedHandover(is_accepted, self._decision.reason, self._is_repeatable)
+        saved = SavedHandover(is_accepted, self._decision.reason)
         self._site.journal.put(KIND, self.location.key, msgpack.encode(saved))
 
     async def _announce(self) -> None:

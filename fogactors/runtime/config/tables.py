@@ -284,15 +284,11 @@ class UpSettings(Table, frozen=True, kw_only=True):
     password: Secret = ""
 
 
-BACKLOG_MB: Final = 1024
-"""The budget of a site's backlog in MiB, if `[uplink] budget_mb` is 0 and the disk is large enough."""
-
-
 class UplinkSettings(Table, frozen=True, kw_only=True):
     token: str = ""
     events: tuple[str, ...] = ()
     local: tuple[ServiceName, ...] = ()
-    budget_mb: Annotated[float, Meta(ge=0, le=1 << 30)] = 0.0
+    budget_mb: Annotated[float, Meta(gt=0, le=1 << 30)] = 1024.0
     overflow: Literal["reject", "drop-oldest"] = "reject"
     offload_mb: Annotated[float, Meta(ge=0, le=1 << 30)] = 1_000_000.0
     releases: str = ""
