@@ -108,6 +108,8 @@ class Program:
             tasks = structs.replace(settings.tasks, unknown_for_s=0.0)
             history = structs.replace(settings.history, retention_s=0.0)
             settings = structs.replace(settings, tasks=tasks, history=history)
+        if journal is not None:
+            settings = structs.replace(settings, history=settings.history.fit_to_disk(journal.path.parent))
         modules = () if service else settings.tasks.modules
         registry.import_modules(modules)  # This also resolves the types of the tasks that are already imported.
         _check_time_limits(settings, registry)

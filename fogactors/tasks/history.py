@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
+from pathlib import Path
 from typing import Final, Literal
 
 import anyio
@@ -20,6 +21,7 @@ from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
 from fogactors.tasks.output import Tail
+from fogactors.tasks.payloads.disk import disk_space
 from fogactors.util.clock import unix_time
 from fogactors.util.ranges import Count as Positive
 from fogactors.util.ranges import Delay
@@ -35,6 +37,8 @@ JSON_BYTES: Final = 4096
 CHUNK_RECORDS: Final = 1000
 UNWRITTEN_BYTES: Final = 8 << 20
 """The maximum number of bytes to buffer while the store is unavailable. The oldest records are dropped first."""
+DISK_SHARE: Final = 0.02
+"""The fraction of its disk that the history of `fogactors up` may use by default."""
 
 SavedState = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskState]
 State = Literal[SavedState, "discarded"]
@@ -48,6 +52,13 @@ class HistoryConfig(Struct, frozen=True, kw_only=True):
 
     retention_s: Delay = KEEP_S
     max_mb: Positive = MAX_MB
+
+    def fit_to_disk(self, directory: Path) -> HistoryConfig:
+        """Return the settings for a history in `directory`. The default size is reduced on a small disk."""
+        if self.max_mb != MAX_MB:
+            return self
+        share_mb = int(disk_space(directory).capacity * DISK_SHARE) >> 20
+        return HistoryConfig(retention_s=self.retention_s, max_mb=max(1, min(MAX_MB, share_mb)))
 
 
 class Record(Struct, array_like=True, gc=False):

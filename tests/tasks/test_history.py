@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 from msgspec import Raw
+from msgspec.structs import replace
 
 from fogactors.bus import Message
 from fogactors.embedded.journal import Journal
@@ -21,8 +22,10 @@ from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import DLX
 from tests.store.test_contract_history import chunks_in
 from tests.support.polling import eventually
+from tests.support.up import embedded_settings
 from tests.tasks import fog_tasks
 from tests.tasks.harness import fog, message
+from tests.tasks.payloads.support import limit_disk
 
 pytestmark = pytest.mark.asyncio
 
@@ -120,6 +123,23 @@ async def test_reaper_sets_history_limits():
             return len(await chunks_in(program.context.store)) == 5
 
         await eventually(is_trimmed, "a history of 1 MiB")
+
+
+@pytest.mark.parametrize(("max_mb", "kept"), [(64, 15), (4, 20)])
+async def test_small_disk_reduces_only_the_default_history_size(tmp_path, monkeypatch, max_mb, kept):
+    limit_disk(monkeypatch, tmp_path, 200)
+    settings = replace(embedded_settings(), history=HistoryConfig(max_mb=max_mb))
+    async with (
+        Journal.open(tmp_path, sync="normal") as journal,
+        Program.start(settings, ("dlq-reaper",), journal=journal, is_shared=True) as program,
+    ):
+        for _ in range(25):
+            await program.context.store.history.append(bytes(200_000))
+
+        async def is_trimmed():
+            return len(await chunks_in(program.context.store)) == kept
+
+        await eventually(is_trimmed, "a trimmed history")
 
 
 async def test_reaper_records_outcome_of_task_dead_lettered_by_broker():
