@@ -17,6 +17,8 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.wire.topology import DLQ
 
+DISCARDED_TTL_S: Final = 60.0
+"""The default lifetime of a discarded task's result, in seconds. A camera produces dozens of them per second."""
 DEAD_LETTER_TYPE: Final = "dead_letter"
 """The AMQP `type` of a `DeadLetter` message. Messages dead-lettered by the broker keep their original type."""
 
@@ -146,6 +148,14 @@ def is_discarded(dead_letter: DeadLetter, task: TaskMessage | None) -> bool:
     return task is not None and task.discard_expired and dead_letter.reason == "expired"
 
 
+def _result_ttl(dead_letter: DeadLetter, task: TaskMessage | None) -> float | None:
+    if task is None:
+        return None
+    if task.result_ttl is None and is_discarded(dead_letter, task):
+        return DISCARDED_TTL_S
+    return task.result_ttl
+
+
 def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskResult | None:
     """Return the task result that corresponds to a dead letter, or `None` if the message was not a task."""
     if dead_letter.task_id is None:
@@ -162,7 +172,7 @@ def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskR
         created=dead_letter.first,
         finished=dead_letter.last,
         submission=task.submission if task else None,
-        result_ttl=task.result_ttl if task else None,
+        result_ttl=_result_ttl(dead_letter, task),
         correlation_id=dead_letter.correlation_id,
         traceparent=dead_letter.traceparent,
     )

@@ -1014,7 +1014,7 @@ class TaskDecorator:
                 without running. By default, there is no deadline.
             discard_expired: Whether expiry is expected, as it is for the frames of a camera. An expired task is then
                 counted and discarded with its files, instead of becoming a dead letter. Its handle still raises
-                `TaskExpired`.
+                `TaskExpired`. That result is kept for only a minute, unless you set `result_ttl`.
             at_once: The maximum number of concurrent attempts across all workers. Unlimited by default.
             rate: The maximum rate at which attempts start across all workers, such as `10/s`, `5/min`, `300/15min` or
                 `2/d`. The starts are evenly spaced. Unlimited by default.

@@ -5,6 +5,7 @@ import pytest
 
 from fogactors import File, Service, TaskExpired, chain
 from fogactors.errors import TaskDefinitionError
+from fogactors.tasks.deadletter import DISCARDED_TTL_S
 from fogactors.telemetry import MessageDeadLettered, TaskFinished, TaskStarted
 from tests.support.errors import raises
 from tests.support.polling import eventually
@@ -59,6 +60,16 @@ async def test_files_are_deleted_only_with_a_discarded_task(is_discarded):
         await handle.outcome(60)
         await pass_time()
         assert bool(parts(fog)) != is_discarded
+
+
+@pytest.mark.parametrize(("result_ttl", "is_kept"), [(None, False), (600, True)])
+async def test_discarded_result_expires_early_by_default(result_ttl, is_kept):
+    async with camera.testing() as fog:
+        await keep_busy(fog)
+        handle = await classify.options(result_ttl=result_ttl).submit()
+        await handle.outcome(60)
+        await anyio.sleep(DISCARDED_TTL_S + 1)
+        assert (fog.store.result(handle.id) is not None) == is_kept
 
 
 async def test_other_failures_still_become_dead_letters():
