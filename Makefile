@@ -92,9 +92,9 @@ shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or 
 kitt: $(RUNTIME) ## Run the example in examples/kitt, on the embedded broker or on RabbitMQ
 	@$(PY) -m examples.kitt
 
-edge: $(RUNTIME) ## Run the example in examples/edge: two sites, a center, an outage and offloading
-	@$(PIP) install -c constraints.txt pillow
-	@cd examples/edge && ../../$(PY) run.py
+edge: $(RUNTIME) ## Run the example in examples/edge: MQTT sensors, a camera, an outage and a model update
+	@$(PIP) install -c constraints.txt paho-mqtt pillow
+	@cd examples/edge && ../../$(PY) -m demo $(ARGS)
 
 photos: $(RUNTIME) ## Run the example in examples/photos: upload images, and get a contact sheet
 	@$(PIP) install -c constraints.txt pillow

@@ -31,12 +31,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import anyio
+from chart import Point, draw
 
 from fogactors import File, ResultTimeout, Service
 from fogactors.testing import eventually
 
 sys.path.append(str(Path(__file__).parents[1]))
-from examples.edge.chart import Point, draw
 from tests.support.proxy import Link, TcpProxy
 
 ROOT = Path(__file__).parents[1]

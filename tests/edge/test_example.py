@@ -1,27 +1,66 @@
 """Run the example that `make edge` runs."""
 
+import os
 import re
-import subprocess
+import shutil
 import sys
 from pathlib import Path
 
+import anyio
 import pytest
 
-pytestmark = pytest.mark.system
+from tests.contrib.mqtt.support import running
+from tests.services import Mosquitto
+from tests.support.model import model_libraries
+from tests.support.page import free_port
+
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "edge"
 
 
-def test_example_drains_its_backlog_and_loses_nothing(tmp_path):
-    folder = Path(__file__).parents[2] / "examples" / "edge"
-    done = subprocess.run(
-        [sys.executable, "run.py", tmp_path / "chart.svg"], cwd=folder, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done
-    backlog = [int(each) for each in re.findall(r"backlog at north: +(\d+)", done.stdout)]
-    assert max(backlog) > backlog[-1]
-    # A busy machine can cause additional alarms, so the test does not expect exactly one.
-    [(raised, arrived_offline)] = re.findall(r"camera alarms at north: (\d+) +alarms at the center: (\d+)", done.stdout)
-    [(arrived, sent)] = re.findall(r"north: .* (\d+) of (\d+) alarms arrived", done.stdout)
-    assert int(arrived_offline) < int(arrived) == int(sent) >= int(raised) > 0
-    assert "south reports: cannot connect to the center (the site was removed" in done.stdout
-    assert int(re.findall(r"and (\d+) at the center; see", done.stdout)[0]) > 0
-    assert "● center" in (tmp_path / "chart.svg").read_text()
+async def run_example(*options: str, **variables: str) -> str:
+    """Run the example, check the scenes that every variant has, and return the output."""
+    command = [sys.executable, "-m", "demo", *options]
+    done = await anyio.run_process(command, cwd=EXAMPLE, env=os.environ | variables, check=False)
+    output = done.stdout.decode()
+    print(output)  # noqa: T201 - pytest shows this if the test fails
+    assert done.returncode == 0, done.stderr.decode()
+
+    outage = output.partition("An outage")[2]
+    arrived, sent = numbers(r"the center has (\d+) of (\d+) readings", outage)
+    assert arrived < sent
+    assert re.search(r"^  (\d{4,}) of \1 readings\n  ([1-9]\d*) of \2 silence alarms$", output, re.MULTILINE)
+    assert output.endswith("Nothing was lost.\n")
+    return output
+
+
+def numbers(pattern: str, text: str) -> list[int]:
+    """Return the groups of the first match."""
+    match = re.search(pattern, text)
+    assert match, pattern
+    return [int(group) for group in match.groups()]
+
+
+async def test_example_reports_what_it_skips(tmp_path):
+    (tmp_path / "openssl").symlink_to(shutil.which("openssl"))  # The center needs it to create its certificate.
+    output = await run_example(PATH=str(tmp_path), HF_ENDPOINT=f"http://127.0.0.1:{free_port()}")
+    assert "Skipping the camera and the model update" in output
+    assert "Skipping MQTT" in output
+
+
+@pytest.mark.services
+async def test_example_with_mosquitto_and_the_model_loses_nothing():
+    libraries = await model_libraries()
+    async with running(Mosquitto(logs_packets=False)) as mosquitto:
+        output = await run_example("--mqtt", mosquitto.url, PYTHONPATH=str(libraries))
+
+    assert "Skipping" not in output
+    assert "microsoft/resnet-18 on coffee.jpg: espresso" in output
+    assert "microsoft/resnet-50 on coffee.jpg: espresso" in output
+    frames = r"(\d+) classified at the site, (\d+) at the center, (\d+) expired"
+    _, offloaded, _ = numbers(frames, output.partition("A burst")[2])
+    assert offloaded > 0
+    local, offloaded, _ = numbers(frames, output.partition("An outage")[2])
+    assert local > offloaded == 0
+    assert re.search(r" ([1-9]\d*) of \1 alarms with a photo", output)
