@@ -40,6 +40,7 @@ from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import encode
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import ErrorInfo, TaskResult
+from fogactors.wire.operations import Parcel
 
 OVERDUE_S: Final = 600.0
 """The age in seconds after which an unfinished task may be stuck. It then no longer affects the estimates."""
@@ -214,7 +215,7 @@ class Handover:
         if step is None:
             return False
         self.stage = step.stage
-        self._reason = reason
+        self._reason = reason or self._reason
         self._actions.extend(step.actions)
         return True
 
@@ -240,7 +241,6 @@ class Handover:
 
     async def _offer(self) -> Quote:
         site = self._site
-        message = self.task.message
         is_resent = self.stage is HandoverStage.OFFERED
         site.uplink.require_connection()
         if not is_resent:
@@ -257,13 +257,16 @@ class Handover:
                 uploading.deadline = math.inf
                 if not is_resent:
                     await self._depart()
-                item = site.sender.item_of(self.location.saved_at, message, parcel, is_resent=is_resent)
                 site.traffic.add_request(size)
-                max_queued = self._decision.max_queued or 0
-                offer = OfferRequest(self.task.queue, item, max_queued, payload_bytes, self.task.limit_key)
-                self._expect_within(payload_bytes / STORE_BYTES_PER_S)
-                return await site.uplink.request(offer, Quote)
+                return await self._send_offer(parcel, payload_bytes, is_resent=is_resent)
         raise FogError("its upload was slower than expected")
+
+    async def _send_offer(self, parcel: Parcel, payload_bytes: int, *, is_resent: bool) -> Quote:
+        task = self.task
+        item = self._site.sender.item_of(self.location.saved_at, task.message, parcel, is_resent=is_resent)
+        offer = OfferRequest(task.queue, item, self._decision.max_queued or 0, payload_bytes, task.limit_key)
+        self._expect_within(payload_bytes / STORE_BYTES_PER_S)
+        return await self._site.uplink.request(offer, Quote)
 
     def _body(self) -> bytes:
         """Return the message for the center."""
@@ -299,7 +302,8 @@ class Handover:
         if message.unique_until == "started":  # The task may start as soon as it is sent.
             self._has_released_key = True
             await UniqueStore(site.store).release(scoped_key(self.task.service, message), message.id)
-        self._apply(HandoverEvent.UPLOADED)
+        if not self._apply(HandoverEvent.UPLOADED):  # The cancellation of this work has not been delivered yet.
+            raise FogError("it had finished or was cancelled")
         await self._perform_actions()
         try:
             if error := await site.journal.saved():
