@@ -24,7 +24,8 @@ from fogactors.contrib.mqtt.topics import filter_of, identifier_of
 
 try:
     from paho.mqtt.client import Client, ConnectFlags, DisconnectFlags, MQTTMessage, MQTTv5
-    from paho.mqtt.enums import CallbackAPIVersion
+    from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
+    from paho.mqtt.exception import MQTTException
     from paho.mqtt.packettypes import PacketTypes
     from paho.mqtt.properties import Properties
     from paho.mqtt.reasoncodes import ReasonCode
@@ -41,6 +42,8 @@ UNANSWERED_PINGS: Final = 2
 KEEPALIVE_S: Final = 60
 """The keepalive that the broker enforces. It is long, so that a blocked event loop does not lose the connection."""
 NEVER_EXPIRES: Final = 0xFFFFFFFF
+QOS_BITS: Final = 0b0110
+CONTINUATION_BIT: Final = 0x80
 READS_PER_CALLBACK: Final = 100
 """The number of messages after which reading yields to the event loop."""
 
@@ -53,17 +56,43 @@ class InboundMessage:
         filters: The subscriptions for which the broker sent this copy. It is empty if they are unknown.
         acknowledge: The function that acknowledges the message, or `None` for QoS 0. It does nothing once the message's
             connection is closed.
+        clears_retained: Whether the message only deletes the topic's retained message.
     """
 
     topic: str
     payload: bytes
     filters: tuple[str, ...] = ()
     acknowledge: Callable[[], None] | None = None
+    clears_retained: bool = False
 
 
 class _PahoClient(Client):
+    """The uses of paho's private API."""
+
     def ping(self) -> None:
         self._send_pingreq()
+
+    def _handle_publish(self) -> MQTTErrorCode:
+        try:
+            return super()._handle_publish()
+        except MQTTException:
+            # paho rejects some valid properties, such as text with a byte order mark. It would disconnect, and the
+            # broker would then redeliver the message forever.
+            has_packet_id = bool(self._in_packet["command"] & QOS_BITS)
+            self._in_packet["packet"] = _without_properties(self._in_packet["packet"], has_packet_id)
+            return super()._handle_publish()
+
+
+def _without_properties(packet: bytearray, has_packet_id: bool) -> bytearray:
+    """Remove the properties from a PUBLISH packet that has no fixed header (MQTT 5.0, section 3.3.2)."""
+    start = 2 + int.from_bytes(packet[:2])  # The topic precedes the properties.
+    if has_packet_id:
+        start += 2
+    end = start
+    while packet[end] & CONTINUATION_BIT:
+        end += 1
+    length = sum((byte & ~CONTINUATION_BIT) << (7 * index) for index, byte in enumerate(packet[start : end + 1]))
+    return packet[:start] + b"\0" + packet[end + 1 + length :]
 
 
 class MqttConnection:
@@ -175,7 +204,9 @@ class MqttConnection:
 
     def subscribe(self, filters: Iterable[str]) -> None:
         """Subscribe with QoS 1. The broker sends retained messages only if the session lacks the subscription."""
-        options = SubscribeOptions(qos=1, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
+        options = SubscribeOptions(
+            qos=1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB
+        )
         for topic_filter in filters:
             properties = Properties(PacketTypes.SUBSCRIBE)
             if self._has_identifiers:
@@ -300,4 +331,6 @@ class MqttConnection:
         acknowledge = None
         if message.qos:
             acknowledge = partial(self._acknowledge, message.mid)
-        self._on_message(InboundMessage(topic, bytes(message.payload), tuple(filter(None, filters)), acknowledge))
+        payload = bytes(message.payload)
+        clears_retained = bool(message.retain) and not payload
+        self._on_message(InboundMessage(topic, payload, tuple(filter(None, filters)), acknowledge, clears_retained))

@@ -16,6 +16,7 @@ from fogactors.contrib.mqtt.address import MqttAddress
 from fogactors.contrib.mqtt.connection import InboundMessage, MqttConnection
 from fogactors.contrib.mqtt.intake import MqttIntake
 from fogactors.contrib.mqtt.routes import MqttRoute
+from fogactors.contrib.mqtt.topics import covering_filters
 from fogactors.core import Backoff
 from fogactors.util.clock import loop_time
 
@@ -39,11 +40,8 @@ class MqttSubscriber:
         self._address = address
         self._client_id = client_id
         self._max_in_flight = max_in_flight
-        self._all_routes = routes
-        self._routes: dict[str, list[MqttRoute]] = {}
-        """The routes of each filter."""
-        for route in routes:
-            self._routes.setdefault(route.pattern.filter, []).append(route)
+        self._routes = routes
+        self._filters = covering_filters(route.pattern.filter for route in routes)
 
         self._intake = MqttIntake(service, routes, max_in_flight, self._report, self._set_paused)
         self._connection = self._create_connection()
@@ -92,7 +90,7 @@ class MqttSubscriber:
             text = "the MQTT broker %s has lost the session of %s, including any queued messages; enable persistence"
             _log.warning(text, self._address, self._client_id)
         self._has_connected = True
-        self._connection.subscribe(self._routes)
+        self._connection.subscribe(self._filters)
 
     async def _shut_down(self) -> None:
         try:
@@ -114,15 +112,13 @@ class MqttSubscriber:
     # -- messages
 
     def _receive(self, message: InboundMessage) -> None:
-        routes: list[MqttRoute] = []
         for topic_filter in message.filters:
-            if topic_filter in self._routes:
-                routes += self._routes[topic_filter]
-            else:
+            if topic_filter not in self._filters:
                 self._unsubscribe(topic_filter)
-        if not routes:
-            # The message may have been queued before a route's pattern was changed, so this may be its only copy.
-            routes = [route for route in self._all_routes if route.pattern.matches(message.topic)]
+        # Even a message for an obsolete subscription is routed, because it may be the only copy.
+        routes = [route for route in self._routes if route.pattern.matches(message.topic)]
+        if message.clears_retained:
+            routes = []
         self._intake.accept(message, routes)
 
     def _unsubscribe(self, topic_filter: str) -> None:

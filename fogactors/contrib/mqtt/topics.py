@@ -1,14 +1,18 @@
-"""Topic patterns, and the subscription identifiers that show which pattern a message was delivered for.
+"""Topic patterns, and the subscriptions that cover them.
 
-A broker may send a separate copy of a message for each matching subscription, and labels each copy with that
-subscription's identifier (MQTT 5.0, section 3.3.4). Our identifiers encode the positions of a filter's wildcards, so
-the identifier and the topic together determine the filter. MQTT cannot list a session's subscriptions, so this is also
-how we find and remove those that an earlier version of the application has left behind.
+Brokers differ in how many copies of a message they send for overlapping subscriptions. Mosquitto even sends fewer after
+a restart. Overlapping patterns therefore share one subscription, and the source selects the routes by topic.
+
+A broker labels each message with its subscription's identifier (MQTT 5.0, section 3.3.4). Our identifiers encode the
+positions of a filter's wildcards, so the identifier and the topic together determine the filter. MQTT cannot list a
+session's subscriptions, so this is how we find those that an earlier version of the application has left behind.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from itertools import zip_longest
 from typing import Final
 
 from fogactors import ConfigError
@@ -52,17 +56,54 @@ class TopicPattern:
             elif level not in ("+", "#") and not _LITERAL.fullmatch(level):
                 raise ConfigError(f"invalid level {level!r}: +, # and {{name}} must each be a whole level")
         self.filter = "/".join(self._levels)
+        self._identifier = identifier_of(self.filter)
 
     def matches(self, topic: str) -> bool:
         """Return whether a topic matches the pattern (MQTT 5.0, section 4.7)."""
         if topic.startswith("$") and self._levels[0] in ("+", "#"):
             return False
-        return filter_of(topic, identifier_of(self.filter)) == self.filter
+        return filter_of(topic, self._identifier) == self.filter
 
     def segments(self, topic: str) -> dict[str, str]:
         """Return the named levels of a matching topic."""
         levels = topic.split("/")
         return {name: levels[index] for name, index in self.names.items()}
+
+
+def covering_filters(filters: Iterable[str]) -> list[str]:
+    """Return filters that match every topic of the given ones, and of which no two match the same topic."""
+    pending = list(filters)
+    disjoint: list[str] = []
+    while pending:
+        topic_filter = pending.pop(0)
+        for other in disjoint:
+            merged = _merge(topic_filter, other)
+            if merged is not None:
+                disjoint.remove(other)
+                pending.append(merged)
+                break
+        else:
+            disjoint.append(topic_filter)
+    return disjoint
+
+
+def _merge(first: str, second: str) -> str | None:
+    """Return the narrowest filter that covers two overlapping filters, or `None` if they do not overlap."""
+    if first.startswith("$") != second.startswith("$"):  # A wildcard does not match a leading `$`.
+        return None
+    merged: list[str] = []
+    for levels in zip_longest(first.split("/"), second.split("/")):
+        if "#" in levels:
+            return "/".join([*merged, "#"])
+        if None in levels:
+            return None
+        if "+" in levels:
+            merged.append("+")
+        elif levels[0] == levels[1]:
+            merged.append(levels[0])
+        else:
+            return None
+    return "/".join(merged)
 
 
 def identifier_of(topic_filter: str) -> int:

@@ -121,7 +121,8 @@ def check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 "uplink_overflowed",
                 f"the backlog of {node.name} reached its budget: {count_of(uplink.rejected, 'message')} rejected and "
                 f"{uplink.dropped:,} dropped since the site started",
-                "These messages will not reach the center. This warning expires an hour after the last one.",
+                "These messages reach the center only if their senders retry them, and each rejected retry is counted. "
+                "This warning expires an hour after the last one.",
                 fix,
             )
 

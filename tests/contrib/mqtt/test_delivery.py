@@ -286,11 +286,47 @@ async def test_overlapping_routes_each_receive_one_copy(mosquitto):
     app = RecordingApp(mosquitto.url)
     app.mqtt.route("sensors/+", app.record)
     app.mqtt.route("sensors/#", app.alarm)
-    async with app.subscribed(mosquitto, filters=2):
+    async with app.subscribed(mosquitto):
         await publish(mosquitto, "sensors/roof", 1, 2)
         await logged(mosquitto, ACKNOWLEDGED, count_logged(mosquitto, DELIVERED))
         await eventually(lambda: 2 in app.readings and 2 in app.alarms)
     assert sorted(app.readings) == sorted(app.alarms) == [1, 2]
+
+
+async def test_overlapping_routes_share_one_subscription(mosquitto):
+    """After a restart, Mosquitto would queue a message for only one of two overlapping subscriptions."""
+    app = RecordingApp(mosquitto.url)
+    app.mqtt.route("+/roof", app.record)
+    app.mqtt.route("sensors/+", app.alarm)
+    async with app.subscribed(mosquitto):
+        await publish_all(mosquitto, [("other/cellar", 1), ("other/roof", 2), ("sensors/roof", 3)])
+        await eventually(lambda: sorted(app.readings) == [2, 3] and app.alarms == [3])
+    assert count_logged(mosquitto, SUBSCRIBED) == 1
+
+
+async def test_clearing_a_retained_message_is_ignored(mosquitto):
+    app = RecordingApp(mosquitto.url)
+    received = []
+
+    @app.service.task(name="note")
+    async def note(text: str) -> None:
+        received.append(text)
+
+    app.mqtt.route("state", note)
+    async with app.subscribed(mosquitto):
+        await publish(mosquitto, "state", "", "open", retain=True)
+        await eventually(lambda: "open" in received)
+    assert received == ["open"]
+
+
+async def test_property_that_paho_rejects_does_not_block_the_source(mosquitto):
+    app = RecordingApp(mosquitto.url)
+    app.mqtt.route("readings", app.record)
+    options = ("-p", str(mosquitto.port), "-q", "1", "-t", "readings", "-m", "1")
+    user_property = ("-D", "publish", "user-property", "name", "\ufeff" + "roof" * 50)
+    async with app.subscribed(mosquitto):
+        await mosquitto.run_inside("mosquitto_pub", "-h", "127.0.0.1", "-V", "5", *options, *user_property)
+        await eventually(lambda: app.readings == [1])
 
 
 async def test_subscription_of_a_removed_route_is_removed(mosquitto):

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from fogactors import ConfigError, Durable, Event, File, Service
 from fogactors.contrib.mqtt import MqttMessage, MqttSource
-from fogactors.contrib.mqtt.topics import TopicPattern, filter_of, identifier_of
+from fogactors.contrib.mqtt.topics import TopicPattern, covering_filters, filter_of, identifier_of
 from tests.support.polling import eventually
 
 URL = "mqtt://127.0.0.1:1"
@@ -252,3 +252,18 @@ def test_identifier_and_topic_determine_the_filter(topic_filter):
 @pytest.mark.parametrize(("pattern", "topic"), [("a/+", "a"), ("a/+", "a/b/c"), ("a/#", "b/c"), ("#", "$SYS/uptime")])
 def test_pattern_does_not_match_other_topics(pattern, topic):
     assert not TopicPattern(pattern).matches(topic)
+
+
+@pytest.mark.parametrize(
+    ("filters", "expected"),
+    [
+        ("a/+ a/+", "a/+"),
+        ("a/+ b/+ a/b/c", "a/+ b/+ a/b/c"),
+        ("a/+/t a/#", "a/#"),
+        ("a a/#", "a/#"),
+        ("a/+/x a/b/+ a/c/y", "a/+/+"),
+        ("# $SYS/#", "# $SYS/#"),
+    ],
+)
+def test_only_overlapping_filters_are_merged(filters, expected):
+    assert covering_filters(filters.split()) == expected.split()
