@@ -22,7 +22,7 @@ from fogactors.errors import FogError, StoreFull, StoreUnavailable, WireError
 from fogactors.features.actors.files import message_holder
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
-from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
+from fogactors.tasks.deadletter import expired_ttl, publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
 from fogactors.tasks.payloads.index import Holder, event_holder
 from fogactors.tasks.payloads.references import find_references, has_references
@@ -267,4 +267,5 @@ def _expired(task: TaskMessage, text: str, was_sent: bool) -> TaskResult:
         code="discarded",
         error=error,
         finished=utc_now(),
+        result_ttl=expired_ttl(task) if task.discard_expired else None,
     )

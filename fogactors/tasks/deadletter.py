@@ -148,12 +148,17 @@ def is_discarded(dead_letter: DeadLetter, task: TaskMessage | None) -> bool:
     return task is not None and task.discard_expired and dead_letter.reason == "expired"
 
 
+def expired_ttl(task: TaskMessage) -> float | None:
+    """Return the TTL of an expired task's result in seconds, or `None` for the default."""
+    if task.discard_expired and task.result_ttl is None:
+        return DISCARDED_TTL_S
+    return task.result_ttl
+
+
 def _result_ttl(dead_letter: DeadLetter, task: TaskMessage | None) -> float | None:
     if task is None:
         return None
-    if task.result_ttl is None and is_discarded(dead_letter, task):
-        return DISCARDED_TTL_S
-    return task.result_ttl
+    return expired_ttl(task) if dead_letter.reason == "expired" else task.result_ttl
 
 
 def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskResult | None:

@@ -31,6 +31,7 @@ from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.store import Store
 from fogactors.store.statuses import StatusUpdate
 from fogactors.tasks.client.idempotency import scoped_key
+from fogactors.tasks.deadletter import expired_ttl
 from fogactors.tasks.history import HistoryWriter, state_of
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import find_references, total_size
@@ -205,7 +206,8 @@ class Handover:
             detail = f" ({brief(result.error)})" if result.error else ""
             self.notify(HandoverEvent.FAILED, f"its state at the center was {result.state}{detail}")
             return False
-        result.result_ttl = self.task.message.result_ttl
+        message = self.task.message
+        result.result_ttl = expired_ttl(message) if result.state == "expired" else message.result_ttl
         self._central_result = result
         return True
 
