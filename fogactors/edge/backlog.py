@@ -243,7 +243,7 @@ class Backlog:
         return f"the uplink backlog is limited to {format_size(limit)} for this priority ([uplink] budget_mb)"
 
     def age_s(self, saved_at: float) -> float:
-        """Return the time since a message was saved in seconds, including the time for which the site was off."""
+        """Return the number of seconds since a message was saved, including the site's downtime."""
         timeline = self.journal.timeline
         return timeline.now() - saved_at + timeline.epochs.downtime_since(saved_at)
 

@@ -1,8 +1,8 @@
 """Count the files of the messages in the backlog, and keep them for as long as their messages wait.
 
-The holder that a sender creates expires after `[payloads] max_age_s`, but an outage can last longer. A waiting message
-therefore gets a second holder, which is released when the message leaves the backlog. Most messages are forwarded
-before that holder is created.
+A *holder* keeps a file from being deleted (see `fogactors.tasks.payloads.index`). The holder that a sender creates
+expires after `[payloads] max_age_s`, but an outage can last longer. A waiting message therefore gets a second holder,
+which is released when the message leaves the backlog. Most messages are forwarded before that holder is created.
 
 A long backlog is only on disk, so each message that has files also has a journal entry. The entry outlives the message
 until the holder is released, so that a crash cannot leak the files. The messages of version 0.3 have no such entries,
@@ -29,7 +29,7 @@ from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.util.entropy import random_hex
 
 HOLD_S: Final = 400 * 86_400
-"""The TTL of the holders, in seconds. It starts again whenever the site starts."""
+"""The TTL of the holders, in seconds. It is renewed whenever the site starts."""
 _KIND: Final = "backlog files"
 
 
@@ -37,7 +37,7 @@ class MessageFiles(Struct, frozen=True, array_like=True):
     """The journal's entry for the files of one message.
 
     Attributes:
-        holder: The name of the holder, which is also the entry's key. Message IDs are reused after a restart.
+        holder: The name of the holder, which is also the entry's key, because a restart can reuse message IDs.
         references: The references to the files, as a JSON array.
         size: The total size of the files, in bytes.
     """
@@ -58,7 +58,7 @@ class BacklogFiles:
         is_forwarded: A function that returns whether a queue belongs to the backlog.
 
     Attributes:
-        size: The total size of the files, in bytes. A file counts once for each message that has it.
+        size: The total size of the files, in bytes. A file counts once for each message that refers to it.
     """
 
     def __init__(self, journal: Journal, queues: Iterable[MemoryQueue], is_forwarded: Callable[[str], bool]) -> None:

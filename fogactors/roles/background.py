@@ -64,7 +64,7 @@ def report_job_problem(problem: str | None) -> None:
     reported until the job replaces it, clears it or exits. Repeating the current problem has no effect.
 
     Args:
-        problem: A description of up to 500 characters, or `None` to clear the problem.
+        problem: A description, which is truncated to 500 characters, or `None` to clear the problem.
 
     Raises:
         UsageError: The caller is not a function that was registered with `Service.background`.

@@ -132,9 +132,12 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
 
 
 async def _publish_event(client: DirectClient, body: bytes) -> None:
-    """Publish an event from an outbox. Its files change holders only now, because a site frees a rejected event's."""
+    """Publish an event from an outbox.
+
+    A site releases the `event` holder if it rejects the event, so the `unsent` holder keeps the files for a retry.
+    """
     event = decode(body, EventMessage)
-    with suppress(PayloadLost):  # This may be a repetition after a crash. Otherwise, the handlers report the loss.
+    with suppress(PayloadLost):  # This may be a retry after a crash. Otherwise, the handlers report the loss.
         await client.payloads.store_references(event.data, event_holder(event.event_id))
     outgoing = Message(body, type="event", correlation_id=event.correlation_id)
     await client.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)

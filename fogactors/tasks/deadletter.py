@@ -18,7 +18,7 @@ from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, 
 from fogactors.wire.topology import DLQ
 
 DISCARDED_TTL_S: Final = 60.0
-"""The default lifetime of a discarded task's result, in seconds. A camera produces dozens of them per second."""
+"""The default lifetime of a discarded task's result, in seconds. A camera can produce dozens per second."""
 DEAD_LETTER_TYPE: Final = "dead_letter"
 """The AMQP `type` of a `DeadLetter` message. Messages dead-lettered by the broker keep their original type."""
 

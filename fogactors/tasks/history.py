@@ -78,7 +78,7 @@ class Record(Struct, array_like=True, gc=False):
         note: Where a task with `offload=True` runs, and why.
         writer: A number that distinguishes the writer from other processes with the same `worker`, or 0 if unknown.
         is_redelivered: Whether the broker counted an earlier delivery as failed, such as after a crash.
-        is_discarded: Whether an expired task was discarded. Version 0.3 could not decode a separate state.
+        is_discarded: Whether an expired task was discarded. This is a flag because 0.3 cannot decode a new state.
     """
 
     id: Text

@@ -551,7 +551,7 @@ class TaskDef(Generic[P, R]):
                 `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
             offload: Whether a busy edge site may send the task to the center, if it would finish sooner there. This has
                 no effect elsewhere, on a step of a flow, or together with `on`.
-            repeatable: Whether an edge site may run an offloaded task again if the center is silent, late or fails.
+            repeatable: Whether an edge site may run an offloaded task again if the central run is late or fails.
 
         Returns:
             A new task object with the same function and name.
@@ -1035,7 +1035,7 @@ class TaskDecorator:
             offload: Whether a busy edge site may send the task to the center, if it would finish sooner there. This has
                 no effect elsewhere, on a step of a flow, or together with `on`.
             repeatable: Whether the task is safe to run twice, even concurrently. If it has been offloaded and the
-                center is silent, late or fails, the site then runs it too, and keeps the first outcome.
+                center does not respond in time or the run fails there, the site also runs it. The first outcome wins.
             registry: The registry to add the task to. Defaults to the decorator's registry.
 
         Returns:

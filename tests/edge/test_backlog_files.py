@@ -74,7 +74,7 @@ async def has_photos(site: Site, count: int) -> None:
 
 
 async def photos_after_cleanup(site: Site) -> int:
-    """Delete every file that has no holder, and return the number of the others."""
+    """Delete every file that has no holder, and return the number of remaining files."""
     index = site.uplink.payloads.index
     await index.sweep(Shortage(0, "result"), idle_s=1, max_age_s=MAX_AGE_S, dead_s=MAX_AGE_S)
     return (await index.report()).size // PHOTO_BYTES
@@ -188,7 +188,7 @@ async def test_files_of_an_actors_events_are_freed_once_forwarded(tmp_path):
 
 
 async def wait_two_weeks(net: Network, site: Site, machine: Machine) -> None:
-    """Let the holders of senders expire, given a backlog with one photo."""
+    """Let the senders' holders expire, and check that the backlog's only photo still exists."""
     await site.backlog.files.update_holders(site.uplink.payloads)
     machine.sleep(2 * MAX_AGE_S)
     assert await photos_after_cleanup(site) == 1

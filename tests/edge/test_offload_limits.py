@@ -125,7 +125,7 @@ async def test_center_owns_a_limited_task_after_a_long_outage(tmp_path, machine)
         machine.sleep(600)
         async with app.site(is_full=False):
             async with claim_waiting(site_store(app), []):
-                pass  # This releases any expired permits, for which a worker would first wait.
+                pass  # This releases any expired permits immediately, whereas a worker would wait first.
             await (await app.work.submit("after the restart")).result(TIMEOUT_S)
             await app.net.connect()
             assert await app.at_site.handle(handle.id).result(TIMEOUT_S) == "center"

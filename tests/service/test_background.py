@@ -249,7 +249,7 @@ async def test_status_reports_job_that_keeps_failing(shop):
 
 
 @pytest.mark.parametrize("clears", [True, False], ids=["cleared", "returned"])
-async def test_status_reports_a_job_problem_until_it_ends(shop, clears):
+async def test_status_reports_job_problem_until_cleared_or_job_exits(shop, clears):
     is_fixed = asyncio.Event()
 
     @shop.background(name="camera")

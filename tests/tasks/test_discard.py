@@ -78,7 +78,7 @@ async def test_other_failures_still_become_dead_letters():
         await fog.recorder.wait_for(MessageDeadLettered, reason="failed")
 
 
-async def test_discarded_step_ends_its_flow():
+async def test_discarded_step_fails_its_flow():
     async with camera.testing() as fog:
         await keep_busy(fog)
         handle = await chain(classify.call()).submit()

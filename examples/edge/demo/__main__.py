@@ -27,7 +27,7 @@ NEW_MODEL = "microsoft/resnet-50"
 OVERLOAD = 3
 """The frame rate during a burst, as a multiple of the model's speed."""
 TIMEOUT_S = 900
-"""This allows for downloading the models on a slow link."""
+"""The time limit for the demonstration, which allows for downloading the models on a slow link."""
 DELIVERY_S = 60
 
 # The application's services connect to the site, so the script needs a second client for the center.
@@ -66,7 +66,7 @@ class Demo:
         return await self.verify()
 
     async def is_subscribed(self) -> bool:
-        """Repeat the first reading, because an MQTT broker discards messages until the site has subscribed."""
+        """Resend the first reading, and return whether it has arrived. It is lost until the site has subscribed."""
         await self.thermometers[0].send(0)
         return bool((await received.call(SITE)).readings)
 
@@ -221,7 +221,7 @@ async def main(folder: Path, mqtt_url: str | None) -> bool:
             mqtt_url = await stack.enter_async_context(mosquitto(program, folder))
         if not mqtt_url:
             print("Skipping MQTT: Mosquitto is not installed, so the readings are passed directly to the routes.")
-            print("  Install the package mosquitto, or specify a broker with --mqtt URL.")
+            print("  Install the mosquitto package, or specify a broker with --mqtt URL.")
         demo = await start(stack, folder, mqtt_url, has_model=problem is None)
         return await demo.play()
 

@@ -33,14 +33,14 @@ class _ClosingTlsSocket(ssl.SSLSocket):
 
 @dataclass(frozen=True, slots=True)
 class MqttTlsFiles:
-    """The files for a TLS connection. They are read for each connection, so a client does not need them."""
+    """The files for a TLS connection. They are read only when connecting, so other processes do not need them."""
 
     ca_file: FilePath | None = None
     cert_file: FilePath | None = None
     key_file: FilePath | None = None
 
     def context(self) -> ssl.SSLContext:
-        """Create a context that verifies the broker's certificate and name. Raises `OSError`."""
+        """Create a context that verifies the broker's certificate and hostname. Raises `OSError`."""
         context = ssl.create_default_context(cafile=self.ca_file)
         context.sslsocket_class = _ClosingTlsSocket
         if self.cert_file is not None:
@@ -90,7 +90,7 @@ class MqttAddress:
 
     @property
     def machine(self) -> str:
-        """The broker's host as other machines know it. A loopback address is a different broker on each machine."""
+        """The broker's host, or this machine's hostname for a loopback address, whose broker differs per machine."""
         try:
             is_loopback = ip_address(self.host).is_loopback
         except ValueError:

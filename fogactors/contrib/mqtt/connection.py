@@ -53,7 +53,7 @@ class InboundMessage:
     """A message from the broker.
 
     Attributes:
-        filters: The subscriptions for which the broker sent this copy. It is empty if they are unknown.
+        filters: The subscriptions for which the broker sent this copy, or an empty tuple if they are unknown.
         acknowledge: The function that acknowledges the message, or `None` for QoS 0. It does nothing once the message's
             connection is closed.
         clears_retained: Whether the message only deletes the topic's retained message.
@@ -103,10 +103,10 @@ class MqttConnection:
         client_id: The ID of the session.
         max_in_flight: The maximum number of unacknowledged messages that the broker may send.
         on_message: The function that receives each message.
-        on_subscribed: The function that receives each filter, with the reason why it was not granted or `None`.
+        on_subscribed: The function that receives each filter, and its error or `None` if it was granted.
 
     Attributes:
-        has_session: Whether the broker had kept the session.
+        has_session: Whether the broker has resumed an existing session.
     """
 
     def __init__(

@@ -40,17 +40,17 @@ class _RouteBatch:
 
 
 _BatchKey = tuple[MqttRoute, tuple[str, ...]]
-"""A route, and the values of its named segments."""
+"""A route, and the values of its named levels."""
 
 
 class MqttIntake:
-    """The messages between their receipt and their acknowledgment. It outlives the connections that deliver them.
+    """The pipeline for messages from their receipt to their acknowledgment. It outlives each connection.
 
     Args:
         service: The service that stores the dead letters.
         routes: All routes of the source.
         max_in_flight: The number of unacknowledged messages at which the broker stops sending.
-        report: A function that receives a subject, and the subject's problem or `None`.
+        report: A function that receives a description of an operation, and its error or `None` once it has recovered.
         set_paused: A function that receives whether the caller must stop passing messages to `accept`.
     """
 
@@ -136,7 +136,7 @@ class MqttIntake:
         self._queues[target.queue].put(write)
 
     def _apply_backpressure(self) -> None:
-        """Pause or resume reading, and close the batches that wait for messages that cannot arrive."""
+        """Pause or resume reading, and close the batches that cannot fill because no more messages can arrive."""
         is_paused = self._is_draining or self._window.is_over_budget
         self._set_paused(is_paused)
         while self._open:
@@ -152,7 +152,7 @@ class MqttIntake:
     async def _send(self, batch: _RouteBatch) -> None:
         """Send a batch, and remove its items as they finish, so that a retry does not repeat them.
 
-        If the target rejects the batch, it is sent in smaller parts, until the item that causes the error is alone.
+        If the target rejects the batch, it is sent in smaller parts until the item that causes the error is isolated.
         """
         count = len(batch.items)
         while batch.items:

@@ -13,7 +13,7 @@ from fogactors.wire.calls import brief, error_info
 CONCURRENCY: Final = 200
 """The maximum number of concurrent writes from one queue. Concurrent writes share a disk sync."""
 LOOKAHEAD: Final = 1000
-"""The number of queued writes that are searched for different keys."""
+"""The maximum number of writes that a round skips because an earlier write has the same key."""
 FIRST_RETRY_S: Final = 0.1
 MAX_RETRY_S: Final = 2.0
 
@@ -34,7 +34,7 @@ class WriteQueue:
     """The pending writes for one target. Each target has a queue, so a full backlog or mailbox delays only that target.
 
     Args:
-        report: A function that receives the error if no write succeeds, and `None` once no write fails.
+        report: A function that receives an error if every write in a round fails, and `None` if they all succeed.
     """
 
     def __init__(self, report: Callable[[str | None], None]) -> None:

@@ -102,8 +102,8 @@ class MqttSource:
     ) -> None:
         """Send the messages that match a topic pattern to a task, a method of a durable actor, or an event.
 
-        The target's one required parameter receives the payload, which is decoded according to its annotation. A
-        message that cannot be decoded becomes a dead letter.
+        The target must have exactly one required parameter that the pattern does not supply. It receives the payload,
+        decoded according to its annotation. A message that cannot be decoded becomes a dead letter.
 
         Args:
             pattern: An MQTT topic filter. `+` matches one level, and a final `#` matches any number of levels. `{name}`

@@ -22,9 +22,9 @@ from fogactors.util.clock import loop_time
 
 RECONNECT: Final = Backoff(first_s=0.2, max_s=10.0)
 STABLE_S: Final = 10.0
-"""The duration of a connection in seconds after which the reconnect delay is reset."""
+"""The time in seconds that a connection must last for the reconnect delay to be reset."""
 DRAIN_S: Final = 3.0
-"""The time in seconds for finishing the received messages at shutdown."""
+"""The time limit in seconds for finishing the received messages at shutdown."""
 PAUSE_LOG_S: Final = 60.0
 """The minimum interval in seconds between warnings that reading is paused."""
 
@@ -51,7 +51,7 @@ class MqttSubscriber:
         self._pause_logged_at = -math.inf
 
     async def run(self) -> None:
-        """Receive messages until cancelled. Then finish the messages in memory, if that is possible in time."""
+        """Receive messages until cancelled. Then spend up to `DRAIN_S` finishing the messages in memory."""
         async with self._intake.running():
             try:
                 await self._stay_connected()

@@ -19,17 +19,17 @@ Send = Callable[[Any], Awaitable[object]]
 """A function that sends a value or a list of values, and returns when the write is durable."""
 
 KEY: Final = "key"
-"""The name of the segment that contains an actor's key."""
+"""The name of the topic level that contains an actor's key."""
 _PLACEHOLDER: Final = re.compile(r"\{(\w*)\}")
 
 
 class RouteTarget(ABC):
-    """The receiver of a route's values. Creating one raises `ConfigError` if it does not fit the route's segments.
+    """The receiver of a route's values. Creating one raises `ConfigError` if it does not fit the named levels.
 
     Attributes:
         name: The name for error messages.
         annotation: The type of the value that the target accepts.
-        queue: The identity of the queue in which the values wait. Equal queues preserve their order for each key.
+        queue: The key of the target's `WriteQueue`. Targets that share a queue preserve the order for each actor.
     """
 
     name: str
@@ -38,7 +38,7 @@ class RouteTarget(ABC):
 
     @abstractmethod
     def bind(self, segments: Mapping[str, str]) -> Send:
-        """Return the function that sends the values of a topic. Raises an error if a segment is invalid."""
+        """Return the function that sends the values of a topic. Raises an error if a named level is invalid."""
 
     def ordering_key(self, segments: Mapping[str, str]) -> str | None:
         """Return the key whose values must be sent one at a time, or `None` if their order does not matter."""
@@ -89,7 +89,7 @@ class ActorTarget(RouteTarget):
 
 
 class EventTarget(RouteTarget):
-    """An event, whose type may contain the named segments of the topic."""
+    """An event, whose type may contain the named levels of the topic."""
 
     def __init__(self, service: Service, event_type: str, data: Any, segments: Collection[str]) -> None:
         self.name = f"event {event_type}"
@@ -106,7 +106,7 @@ class EventTarget(RouteTarget):
 
     def bind(self, segments: Mapping[str, str]) -> Send:
         if any("." in segment for segment in segments.values()):
-            raise ValueError("a segment of an event type must not contain a dot")
+            raise ValueError("a topic level that is inserted into an event type must not contain a dot")
         event_type = self._event_type.format_map(segments)
         check_event_type(event_type)
         return _EventSender(self._service, event_type).send
@@ -128,7 +128,7 @@ class _EventSender:
 
 
 class _TargetParameters:
-    """The parameters of a function: one for each named segment, and one for the payload."""
+    """The parameters of a function: one for each named level, and one for the payload."""
 
     def __init__(self, subject: str, types: Mapping[str, Any], required: list[str], segments: Collection[str]) -> None:
         self._parsers: dict[str, Callable[[bytes], Any]] = {}

@@ -2,12 +2,12 @@
 
 | Module | Purpose |
 |---|---|
-| `offloader` | Finds the waiting tasks, and decides which of them to offload. Start reading here. |
+| `offloader` | The search for waiting tasks to offload. Start reading here. |
 | `policy` | The decision for one task, without I/O |
 | `estimates` | The measurements on which that decision is based |
 | `quotes` | The state of the center's queues, and the daily traffic budget |
 | `ownership` | The transition table for the owner of a task, without I/O |
-| `handover` | Carries out those transitions, from the upload to the result |
+| `handover` | The execution of those transitions, from the upload to the result |
 | `sources`, `limited` | The places in which a task waits at the site: the broker, and the fair queues of limits |
 | `messages` | The messages that an offloaded task sends to its site |
 """

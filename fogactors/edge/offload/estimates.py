@@ -37,7 +37,7 @@ class _Average:
 
 
 class CentralTask(NamedTuple):
-    """An unfinished task that the center accepted `age_s` seconds ago, behind `queued` other tasks."""
+    """An unfinished task that the center accepted `age_s` seconds ago, with `queued` tasks ahead of it."""
 
     task: OffloadCandidate
     queued: int
@@ -84,11 +84,11 @@ class Estimates:
         return self._local_run_s[task.message.name].get()
 
     def stalled_s(self, task: OffloadCandidate) -> float:
-        """Return the time for which a task has waited since a slot last became free."""
+        """Return how long a task has waited since a slot last became free."""
         return loop_time() - max(task.seen_at, self._freed_at[task.service])
 
     def slot_wait_s(self, task: OffloadCandidate, ahead: int, slots: int) -> float:
-        """Return the time until a task starts at the site, if `ahead` tasks precede it and `slots` are running."""
+        """Return the time until a task starts at the site, if `ahead` tasks precede it and `slots` are in use."""
         pace_s = 0.0
         if slots > 0:
             pace_s = (self._slot_s[task.service].get() or 0) / slots
@@ -154,7 +154,7 @@ class Estimates:
         return self._pace_s[task.queue, limit_of(task.limit_key)]
 
     def avoid(self, task: OffloadCandidate, reason: str, seconds: float) -> None:
-        """Keep all tasks with this task's name at the site for a while."""
+        """Keep all tasks with this task's name at the site for `seconds`."""
         self._avoided[task.message.name] = (reason, loop_time() + seconds)
 
     def reason_to_avoid(self, task: OffloadCandidate) -> str:

@@ -54,7 +54,7 @@ STATUS_S: Final = 10.0
 MAX_FORCED_UPLOADS: Final = 4
 """The maximum number of concurrent uploads that have no timeout, because their tasks must run at the center."""
 KIND: Final = "offloaded"
-"""The kind of the journal entries for the tasks that the center owns. Their keys are those of the locations."""
+"""The kind of the journal entries for the tasks that the center owns. Each key is a `MessageLocation.key`."""
 
 
 class SavedHandover(Struct, frozen=True, array_like=True):
@@ -86,7 +86,7 @@ class OffloadContext:
     forced_uploads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_FORCED_UPLOADS))
 
     def explain(self, task: OffloadCandidate, note: str, worker: str = "") -> None:
-        """Add a note about where a task runs to its history."""
+        """Add a note to a task's history that explains where it runs."""
         if self.history is not None:
             recorded_at = self.store.clock.now() if worker else task.message.created
             self.history.add(task.message, task.queue, "queued", recorded_at, worker=worker, note=note)

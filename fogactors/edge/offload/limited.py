@@ -14,7 +14,7 @@ from fogactors.features.limits.waiting import WaitingLine, WaitingStore, limit_o
 from fogactors.store import Store
 
 MAX_TRACKED: Final = 2000
-"""The number of tracked tasks above which further ones are loaded only when they near the front of their lines."""
+"""The number of tracked tasks above which a task is loaded only when it nears the front of its fair queue."""
 PERMITS: Final = "withdrawn permits"
 """The kind of the journal entries for the permits of withdrawn tasks, by task ID."""
 
@@ -68,7 +68,7 @@ class LimitedTasks:
         return task.message.name in self._names
 
     async def adopt(self, tasks: list[OffloadCandidate]) -> list[OffloadCandidate]:
-        """Track those of the acknowledged tasks that were moved to a fair queue, and return the others."""
+        """Track the acknowledged tasks that were moved to a fair queue, and return the others."""
         entries = await self._store.unfinished([task.message.id for task in tasks])
         others: list[OffloadCandidate] = []
         for task in tasks:
@@ -86,7 +86,7 @@ class LimitedTasks:
         return [self._tasks.pop(task_id) for task_id in task_ids if task_id not in entries]
 
     async def lines(self) -> list[tuple[WaitingLine, list[OffloadCandidate | None]]]:
-        """Return each line with its first tasks. `None` stands for a task that must not be offloaded."""
+        """Return each fair queue with its first tasks. `None` stands for a task that must not be offloaded."""
         limits = {limit_of(task.limit_key) for task in self._tasks.values()}
         lines = await self._store.lines(limits if self._has_listed else ())
         self._ineligible &= {task_id for line in lines for task_id in line.task_ids}

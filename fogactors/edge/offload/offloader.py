@@ -79,7 +79,7 @@ class Offloader:
         """The handovers that `run` must start. anyio cannot start a task in a protocol callback."""
         self._limited = LimitedTasks(local.store, journal)
         self._acknowledged: dict[OffloadCandidate, float] = {}
-        """The time for which a worker held each task that may have been moved to a fair queue, in seconds."""
+        """How long a worker held each acknowledged task, in seconds. It may have moved the task to a fair queue."""
         entries = journal.entries.pop(KIND, {})
         self._saved = {key: msgpack.decode(value, type=SavedHandover) for key, (_, value) in entries.items()}
         """The handovers from before a restart whose messages have not been found yet."""

@@ -1,7 +1,7 @@
 """The transitions that determine whether the site or the center owns a task. This module does no I/O.
 
-A task has one owner at a time. Its message stays at the site throughout, but is *withdrawn*, so that no local worker
-receives it:
+By default, a task has one owner at a time. Its message stays at the site throughout, but is *withdrawn*, so that no
+local worker receives it:
 
 | Stage | Owner | After a link failure or a restart |
 |---|---|---|
@@ -11,7 +11,7 @@ receives it:
 
 A task with `repeatable=True` may have two owners. If the center is silent or late, the site *reclaims* the task: it
 requeues the message, but still accepts the center's result. The first outcome in the site's store wins, and the other
-run is discarded. This is a *hedged request*, from Dean and Barroso, "The Tail at Scale" (2013).
+one is ignored. This is a *hedged request*, from Dean and Barroso, "The Tail at Scale" (2013).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class HandoverAction(Enum):
     RECLAIM = auto()
     """Return the message to the site's workers, although the center may have run the task."""
     CONCLUDE = auto()
-    """Add the outcome to the history, unless a local worker has. If the center may still run the task, cancel it."""
+    """Add the outcome to the history, unless a local worker has done so. Cancel any unfinished central run."""
     REMOVE = auto()
     """Remove the message."""
 

@@ -1,4 +1,7 @@
-"""Track the state of the center's queues, and the traffic that offloading causes."""
+"""Track the state of the center's queues, and the traffic that offloading causes.
+
+A *quote* is the center's report of how many tasks are waiting in a line (see `OffloadCandidate.line`).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ class RecentProblem:
 
     @property
     def text(self) -> str:
-        """The description of the problem, or an empty string unless it has occurred recently."""
+        """The description of the problem, or an empty string if it has not occurred recently."""
         return self._text if loop_time() < self._reported_at + FORGET_S else ""
 
     def report(self, problem: object) -> None:
@@ -56,7 +59,7 @@ class DailyTraffic:
 
     @property
     def spent(self) -> int:
-        """The number of bytes in the current day."""
+        """The traffic of the current day, in bytes."""
         return self._spent if self._journal.timeline.now() < self._day_ends else 0
 
     def add_request(self, size: int = 0) -> None:

@@ -22,7 +22,7 @@ from fogactors.wire.topology import WORK_PREFIX
 
 
 class MessageLocation(Protocol):
-    """The place of a message that has been withdrawn from the site's workers."""
+    """The location of a message that has been withdrawn from the site's workers."""
 
     @property
     def key(self) -> str:
@@ -92,7 +92,7 @@ class OffloadCandidate:
 
     @property
     def line(self) -> tuple[str, str]:
-        """The queue and the fair queue in which the task waits, at the site as well as at the center."""
+        """The queue and the fair queue in which the task waits. They are the same at the site and at the center."""
         return self.queue, self.limit_key
 
 

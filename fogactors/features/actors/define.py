@@ -404,7 +404,7 @@ def actor_class(method: Callable[..., Any]) -> type[Durable]:
         raise ConfigError(f"{method!r:.80} is not a public async method of a registered actor")
     if len(classes) > 1:
         names = " and ".join(cls.__name__ for cls in classes)
-        raise ConfigError(f"the actors {names} share the method {name}; override it in the class that you mean")
+        raise ConfigError(f"the actors {names} share the method {name}; override it in the intended class")
     return classes[0]
 
 

@@ -1,7 +1,7 @@
 """Inspect the tasks that wait in fair queues, and withdraw them, so that an edge site can offload them.
 
-A withdrawn task is claimed without a turn, so it does not count toward its limit. It keeps its position, to which it
-returns unless it is finished.
+A withdrawn task is claimed without waiting for its turn, and does not count toward its limit. It keeps its position in
+the fair queue, and returns there if it is requeued.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class WaitingStore(LimitStore):
     """The store operations for waiting tasks. All of them raise `StoreError`."""
 
     async def lines(self, limits: Collection[str] = ()) -> list[WaitingLine]:
-        """Return the lines of the largest keys of the named limits, or of all limits."""
+        """Return the longest lines of the named limits, or of all limits if `limits` is empty."""
         now, rows = await _WAITING.run(
             self.transport, "list the waiting tasks", count=LISTED_TASKS, names=sorted(limits), durable=False
         )
@@ -73,7 +73,7 @@ class WaitingStore(LimitStore):
         return 0
 
     async def unfinished(self, task_ids: Sequence[str]) -> dict[str, Entry]:
-        """Return the entries of those tasks that are waiting or running under a limit, by task ID."""
+        """Return the entries of the given tasks that are waiting or running under a limit, by task ID."""
         entries: dict[str, Entry] = {}
         if task_ids:
             texts = await self.transport.command("read limited tasks", "HMGET", TASKS, *task_ids, durable=False)

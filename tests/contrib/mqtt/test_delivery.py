@@ -189,7 +189,7 @@ async def test_full_memory_pauses_reading_but_not_pings(mosquitto, backlog, monk
 # -- batches
 
 
-async def test_batch_exceeds_the_in_flight_default_of_mosquitto(mosquitto):
+async def test_batch_can_exceed_mosquittos_default_in_flight_limit(mosquitto):
     app = RecordingApp(mosquitto.url)
     app.mqtt.route("readings", app.record_many, batch=100, within_s=NEVER_S)
     async with app.subscribed(mosquitto):
@@ -198,7 +198,7 @@ async def test_batch_exceeds_the_in_flight_default_of_mosquitto(mosquitto):
     assert app.batches == [list(range(100))]
 
 
-async def test_incomplete_batch_is_sent_after_its_time(mosquitto):
+async def test_incomplete_batch_is_sent_after_its_timeout(mosquitto):
     app = RecordingApp(mosquitto.url)
     app.mqtt.route("readings", app.record_many, batch=100, within_s=0.05)
     async with app.subscribed(mosquitto):

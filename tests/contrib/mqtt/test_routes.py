@@ -68,7 +68,7 @@ def recording_task(service: Service, annotation: Any) -> tuple[Any, list[Any]]:
         (MqttMessage[float], "1.5", MqttMessage("a/b", 1.5)),
     ],
 )
-async def test_payload_is_decoded_by_the_annotation(service, mqtt, annotation, payload, expected):
+async def test_annotation_determines_how_the_payload_is_decoded(service, mqtt, annotation, payload, expected):
     record, received = recording_task(service, annotation)
     mqtt.route("a/+", record)
     async with service.testing():
