@@ -7,10 +7,14 @@ from center import Reading, save_readings, save_silence_alarm
 from fogactors import Durable, Service
 from fogactors.contrib.mqtt import MqttSource
 
+MQTT_URL = os.environ.get("MQTT_URL", "mqtt://127.0.0.1")
 SILENCE_S = 5
 
 sensors = Service("sensors")
-mqtt = MqttSource(sensors, os.environ.get("MQTT_URL", "mqtt://127.0.0.1"), on="mqtt")
+
+# A full backlog pauses the source that forwards the readings, so the watchdogs have a separate one.
+forwarding = MqttSource(sensors, MQTT_URL, client_id="greenhouse-forwarding", on="mqtt")
+watching = MqttSource(sensors, MQTT_URL, client_id="greenhouse-watching", on="mqtt")
 
 
 @sensors.actor
@@ -35,6 +39,6 @@ class Sensor(Durable):
         return self.alarms
 
 
-mqtt.route("greenhouse/{key}/temperature", Sensor.observe)
+watching.route("greenhouse/{key}/temperature", Sensor.observe)
 # This task belongs to the center's service, so the site saves each batch on disk and forwards it.
-mqtt.route("greenhouse/+/temperature", save_readings, batch=100, within_s=1)
+forwarding.route("greenhouse/+/temperature", save_readings, batch=100, within_s=1)

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import center
 from camera import camera
-from sensors import Sensor, mqtt, sensors
+from sensors import Sensor, forwarding, sensors, watching
 
 from demo.devices import PHOTOS, Camera, Thermometer, mqtt_publisher
 from demo.machines import APPLICATION, FOGACTORS, Cable, free_port, mosquitto, print_logs, run, up
@@ -180,7 +180,7 @@ async def start(stack: AsyncExitStack, folder: Path, mqtt_url: str | None, has_m
     if has_model:
         center_services.append("camera:camera")
         site_options.append("camera:camera")
-    publish = mqtt.inject
+    publish = inject
     if mqtt_url:
         os.environ["MQTT_URL"] = mqtt_url
         site_options += ["--label", "mqtt"]
@@ -210,6 +210,12 @@ async def start(stack: AsyncExitStack, folder: Path, mqtt_url: str | None, has_m
         await stack.enter_async_context(service)
     thermometers = [Thermometer(name, publish) for name in SENSORS]
     return Demo(folder, center_url, cable, thermometers, Camera() if has_model else None)
+
+
+async def inject(topic: str, payload: str) -> None:
+    """Pass a reading to the routes without a broker."""
+    await forwarding.inject(topic, payload)
+    await watching.inject(topic, payload)
 
 
 async def main(folder: Path, mqtt_url: str | None) -> bool:
