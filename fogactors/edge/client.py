@@ -256,9 +256,8 @@ class SiteSubmitter(Submitter):
                     "backlog; increase [uplink] budget_mb"
                 ) from None
             raise QueueFull(
-                f"{text}: {error}; run `fogactors status` to check the disk and the backlog ([uplink] budget_mb)",
-                unsent=error.unsent,
-            ) from None
+                f"{text}, because its backlog ([uplink] budget_mb) or its disk is full", unsent=error.unsent
+            ) from error
 
     async def _backlog_limit(self, priority: str) -> int | None:
         with suppress(FogError):
