@@ -37,7 +37,7 @@ from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.executor.inspection import Inspection
 from fogactors.tasks.history import WRITE_EVERY_S, records_of_task
 from fogactors.tasks.output import KEPT_CHARS
-from fogactors.tasks.requests import OFFLOADED, HeldTaskStatus
+from fogactors.tasks.requests import OFFLOADED, RECLAIMED, HeldTaskStatus
 from fogactors.util.text import printable
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
@@ -277,6 +277,19 @@ class _OutputReader:
         self.is_known = False
         self.is_running = False
         self.is_finished = False
+        self._state = ""
+
+    @property
+    def is_at_center(self) -> bool:
+        """Whether this edge site has offloaded the task, and has not reclaimed it."""
+        is_offloaded = any(note.startswith(OFFLOADED) for note in self.notes)
+        return is_offloaded and not any(note.startswith(RECLAIMED) for note in self.notes)
+
+    def describe_unstarted(self) -> str:
+        """Describe a task that has no attempts."""
+        if self.is_finished:
+            return f"the task has finished without starting: {self._state}"
+        return "the task has not started"
 
     async def read_history(self) -> None:
         """Read the finished attempts, and print any new notes about the task."""
@@ -305,6 +318,7 @@ class _OutputReader:
             last = max(reversed(records), key=lambda record: (record.generation, record.state != "queued"))
             self.is_known = True
             self.is_finished = last.state in get_args(TaskState)
+            self._state = last.reported_state
 
     async def read_attempts(self) -> list[AttemptOutput]:
         """Return the finished attempts, followed by the running attempt if there is one."""
@@ -375,13 +389,10 @@ async def logs(
         print_stderr(f"task {id} is neither running nor in the history; see `fogactors task status {id}`")
         return EXIT_NOT_FOUND
 
-    if any(note.startswith(OFFLOADED) for note in reader.notes):
+    if reader.is_at_center:
         print_stderr("to see its output, run `fogactors task logs` with that ID at the center")
     elif not json and not any(shown.values()):
-        if shown:
-            print_stderr("the task has no output")
-        else:
-            print_stderr("the task has not started")
+        print_stderr("the task has no output" if shown else reader.describe_unstarted())
     if not json and reader.is_finished and attempts:
         last = attempts[-1]
         if follow or last.error:

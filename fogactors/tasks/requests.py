@@ -14,6 +14,8 @@ CENTER: Final = "the center"
 """The worker that an edge site reports for a task that it has offloaded."""
 OFFLOADED: Final = "offloaded to the center"
 """The start of the note in the history of such a task."""
+RECLAIMED: Final = "reclaimed by the site"
+"""The start of the note that follows if the site runs the task itself after all."""
 
 
 class HeldTaskStatus(Struct, kw_only=True, frozen=True):

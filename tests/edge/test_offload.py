@@ -335,6 +335,7 @@ async def test_task_stays_after_repeated_failures_at_the_center(tmp_path):
         await eventually(lambda: not app.net.site.offloader._handovers)
         await app.work.submit("b")
         await app.has_decided("its recent runs at the center had failed")
+        await eventually(lambda: app.net.report.offload_problem == Mentions("work keeps failing"))
 
 
 async def test_declined_task_keeps_its_unique_key(tmp_path, monkeypatch):

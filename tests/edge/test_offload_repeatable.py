@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import sys
 
 import anyio
 import pytest
 
 from fogactors import File, TaskCancelled, TaskExpired, TaskFailed
 from fogactors.edge.offload import handover, offloader
+from fogactors.edge.offload.estimates import MAX_FAILURES
 from fogactors.edge.offload.policy import MAX_QUEUED, Decision
 from fogactors.tasks.requests import CENTER
 from tests.edge.offloading import App, center
@@ -91,6 +93,19 @@ async def test_reclaimed_task_expires_at_the_site(tmp_path, options, machine):
         assert "site" not in app.places("a")
 
 
+async def test_logs_show_that_a_reclaimed_task_was_discarded(tmp_path, machine):
+    async with center(tmp_path, repeatable=True, discard_expired=True) as app, app.site():
+        handle = await start_at_center(app, "a", deadline_s=100)
+        await app.net.disconnect()
+        await is_reclaimed(app, handle, "")
+        machine.sleep(101)
+        app.free_site()
+        await eventually(lambda: app.at_site.find_tasks(state="discarded"))
+        command = [sys.executable, "-m", "fogactors", "task", "logs", handle.id]
+        logs = await anyio.run_process(command, env=os.environ | {"FOGACTORS_URL": app.net.hub.url})
+        assert logs.stderr.decode().endswith("the task has finished without starting: discarded\n")
+
+
 async def test_expired_limited_task_does_not_wait_for_a_turn(tmp_path, machine):
     async with center(tmp_path, repeatable=True, rate="1/h") as app, app.site(is_full=False):
         await (await app.work.options(offload=False).submit("first")).result(TIMEOUT_S)
@@ -140,6 +155,17 @@ async def test_failure_in_both_places_is_the_outcome(tmp_path, options):
         with raises(TaskFailed, "a planned failure"):
             await handle.result(TIMEOUT_S)
         assert app.places("a") == ["center", "site"]
+
+
+async def test_bad_inputs_do_not_stop_offloading(tmp_path, options):
+    async with center(tmp_path, **options) as app, app.site():
+        handles = [await app.work.submit("bad", failures=1) for _ in range(MAX_FAILURES)]
+        for handle in handles:
+            await is_reclaimed(app, handle, "a planned failure")
+        app.free_site()
+        await eventually(lambda: not app.net.site.offloader._handovers)
+        await app.start("blocker 2", offload=False)
+        assert await (await app.work.submit("good")).result(TIMEOUT_S) == "center"
 
 
 async def test_site_runs_the_task_after_a_restart(tmp_path, options):

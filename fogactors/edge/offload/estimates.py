@@ -103,21 +103,25 @@ class Estimates:
 
     def ran_centrally(self, task: OffloadCandidate, result: TaskResult, quote: Quote | None) -> None:
         """Record the result of an offloaded task. `quote` is the reply with which the center accepted it."""
+        if result.state != "succeeded":
+            return
         name = task.message.name
-        if result.state in ("failed", "worker_lost"):
-            self._failures[name] += 1
-        else:
-            self._failures[name] = 0
-        if self._failures[name] >= MAX_FAILURES:
-            self.avoid(task, "its recent runs at the center had failed", FORGET_S)
-
-        if result.state != "succeeded" or result.attempts != 1 or result.started is None:
+        self._failures[name] = 0
+        if result.attempts != 1 or result.started is None:
             return
         run_time = max(result.finished - result.started, timedelta())
         self._central_run_s[name].add(run_time.total_seconds())
         if quote is not None and quote.queued:
             wait_s = max(0.0, result.started.timestamp() - quote.unix_time)
             self._pace_of(task).add(wait_s / (quote.queued + 1))
+
+    def count_failure(self, task: OffloadCandidate) -> bool:
+        """Record a failure that the center may have caused. Return whether the task's name is now avoided."""
+        self._failures[task.message.name] += 1
+        is_avoided = self._failures[task.message.name] >= MAX_FAILURES
+        if is_avoided:
+            self.avoid(task, "its recent runs at the center had failed", FORGET_S)
+        return is_avoided
 
     def was_abandoned(self, unfinished: CentralTask) -> None:
         """Record that the site has stopped waiting for the center. The task's age is the only available measurement."""

@@ -35,7 +35,7 @@ from fogactors.tasks.deadletter import expired_ttl
 from fogactors.tasks.history import HistoryWriter, state_of
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import find_references, total_size
-from fogactors.tasks.requests import CENTER, OFFLOADED, HeldTaskStatus
+from fogactors.tasks.requests import CENTER, OFFLOADED, RECLAIMED, HeldTaskStatus
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import encode
@@ -119,6 +119,7 @@ class Handover:
         self._reason = ""
         """The reason for the latest transition, for the history."""
         self._is_reclaimed = False
+        self._has_rejected_result = False
         self._has_released_key = False
         self._has_kept_files = False
         self._error: ErrorInfo | None = None
@@ -162,11 +163,12 @@ class Handover:
     @property
     def awaits_result(self) -> bool:
         """Whether the site still wants the center's result."""
-        return self.accepted_at is not None and self.stage is not HandoverStage.CLOSED
+        is_open = self.stage is not HandoverStage.CLOSED and not self._has_rejected_result
+        return self.accepted_at is not None and is_open
 
     def as_central_task(self) -> CentralTask | None:
         """Return the progress of the task at the center, if it is relevant to the estimates."""
-        if self._quote is None or self.accepted_at is None:
+        if self._quote is None or self.accepted_at is None or self._central_result is not None:
             return None
         age_s = loop_time() - self.accepted_at
         return CentralTask(self.task, self._quote.queued, age_s) if age_s < OVERDUE_S else None
@@ -201,14 +203,15 @@ class Handover:
         """Handle the center's result, and return whether the site must store it."""
         self._site.traffic.add_request(total_size(bytes(result.value or b"")))
         self._site.estimates.ran_centrally(self.task, result, self._quote)
+        self._central_result = result
         was_cancelled = result.state == "cancelled" and result.code != "replaced"
         if self._is_repeatable and result.state != "succeeded" and not was_cancelled:
             detail = f" ({brief(result.error)})" if result.error else ""
+            self._has_rejected_result = True
             self.notify(HandoverEvent.FAILED, f"its state at the center was {result.state}{detail}")
             return False
         message = self.task.message
         result.result_ttl = expired_ttl(message) if result.state == "expired" else message.result_ttl
-        self._central_result = result
         return True
 
     def _apply(self, event: HandoverEvent, reason: str = "") -> bool:
@@ -429,7 +432,7 @@ class Handover:
         with suppress(StoreError):
             await site.store.statuses.update([self.status()._replace(body=b"")], STATUS_S)
         await self._requeue(may_have_run=True)
-        site.explain(self.task, f"reclaimed by the site, because {self._reason}", CENTER)
+        site.explain(self.task, f"{RECLAIMED}, because {self._reason}", CENTER)
 
     async def _conclude(self) -> None:
         site = self._site
@@ -440,10 +443,19 @@ class Handover:
             await site.sender.cancel(task_id, may_be_in_backlog=False)
             if self._is_reclaimed and site.uplink.is_connected and (unfinished := self.as_central_task()):
                 site.estimates.was_abandoned(unfinished)
+        elif central.state in ("failed", "worker_lost"):
+            self._count_failure(result)
 
         is_central = result is not None and central is not None and result.finished == central.finished
         if result is not None and site.history is not None and (is_central or not self._is_reclaimed):
             self._add_to_history(site.history, result)
+
+    def _count_failure(self, outcome: TaskResult | None) -> None:
+        """Count a failure at the center, unless the site's own run has shown that the input was at fault."""
+        has_failed_locally = self._is_reclaimed and outcome is not None and outcome.state == "failed"
+        if not has_failed_locally and self._site.estimates.count_failure(self.task):
+            name = self.task.message.name
+            self._site.problem.report(f"task {name} keeps failing at the center, so it stays at the site for a minute")
 
     def _add_to_history(self, history: HistoryWriter, result: TaskResult) -> None:
         """Record an outcome that no local worker has recorded. The center's times are converted to the site's clock."""

@@ -104,8 +104,7 @@ REPEATABLE: Final[Transitions] = {
     (_Stage.OFFERED, _Event.LATE): HandoverStep(_Stage.RECLAIMED, (_Action.RECLAIM,)),
     (_Stage.OFFERED, _Event.REJECTED): HandoverStep(_Stage.CLOSED, (_Action.RECLAIM,)),
     (_Stage.ACCEPTED, _Event.LATE): HandoverStep(_Stage.RECLAIMED, (_Action.RECLAIM,)),
-    (_Stage.ACCEPTED, _Event.FAILED): HandoverStep(_Stage.CLOSED, (_Action.RECLAIM,)),
-    (_Stage.RECLAIMED, _Event.FAILED): HandoverStep(_Stage.CLOSED, ()),
+    (_Stage.ACCEPTED, _Event.FAILED): HandoverStep(_Stage.RECLAIMED, (_Action.RECLAIM,)),
     (_Stage.RECLAIMED, _Event.OVERDUE): HandoverStep(_Stage.CLOSED, ()),
     (_Stage.RECLAIMED, _Event.FINISHED): HandoverStep(_Stage.CLOSED, (_Action.CONCLUDE,)),
 }
