@@ -148,18 +148,16 @@ class Deliveries:
         previous = self._latest
         self._latest = request
         self._changed.set()
-        if request.number == 0:
-            self.awaited = {}
-            self._unchecked = set()
-            self._tickets = {}
-        elif previous is None or previous.number != request.number - 1:
+        is_next = previous is not None and previous.number == request.number - 1
+        if request.number != 0 and not is_next:
             self._latest = None
             raise FogError("the gateway has missed an earlier poll")
-        self._watch(request)
 
         started = loop_time()
         mail = Mail()
         async with self._lock:
+            # The previous poll must have finished. Otherwise, it could take a result, and its reply may be lost.
+            self._watch(request)
             saved = [held for held in self._held if held.key in request.saved]
             for held in saved:
                 await self._acknowledge(held)
@@ -176,7 +174,11 @@ class Deliveries:
         return mail
 
     def _watch(self, request: Poll) -> None:
-        """Start watching the results and the tickets that a poll adds."""
+        """Start watching the results and the tickets that a poll adds. A full poll replaces the earlier ones."""
+        if request.number == 0:
+            self.awaited = {}
+            self._unchecked = set()
+            self._tickets = {}
         local_ids = request.results[: MAX_WATCHED - len(self.awaited)]
         added = {scoped(local_id, self._peer.name): local_id for local_id in local_ids}
         self.awaited |= added
