@@ -522,7 +522,8 @@ def test_operations_exercise_every_script(mirror, succeeded):
 
 def test_every_operation_has_hypothesis_strategy(mirror):
     add_features(store := Store(mirror))
-    assert set(FeatureStore.__subclasses__()) <= set(map(type, vars(store).values()))
+    for kind in FeatureStore.__subclasses__():
+        assert any(isinstance(part, kind) for part in vars(store).values()), kind
     parts = {"": store} | {f"{name}.": part for name, part in vars(store).items() if isinstance(part, Operations)}
     methods = {
         prefix + name

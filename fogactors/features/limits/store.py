@@ -117,6 +117,8 @@ _ANNOUNCE: Final = LuaScript("limits/announce")
 _REVIEW_BACKUPS: Final = LuaScript("limits/review_backups")
 _END_SWEEP: Final = LuaScript("limits/end_sweep")
 _SCAN: Final = LuaScript("limits/scan")
+WAITING: Final = LuaScript("limits/waiting")
+"""The script of `waiting`. It is defined here, because the process that serves the store must know every script."""
 
 Position = Annotated[int, Meta(gt=0, lt=2**53)]
 Finding = Literal["finished", "unfinished", "restored", "lost"]

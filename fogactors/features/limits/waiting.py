@@ -14,16 +14,24 @@ from msgspec import json
 
 from fogactors.features.limits.backlogs import KeyState, LimitState
 from fogactors.features.limits.backups import SavedTask
-from fogactors.features.limits.store import BODIES, KEY_STATES, TASKS, Entry, Grant, LimitStore, Release, Reply, Request
-from fogactors.store.scripts import LuaScript
+from fogactors.features.limits.store import (
+    BODIES,
+    KEY_STATES,
+    TASKS,
+    WAITING,
+    Entry,
+    Grant,
+    LimitStore,
+    Release,
+    Reply,
+    Request,
+)
 from fogactors.tasks.limit import LEASE_S
 from fogactors.util.entropy import random_hex
 from fogactors.wire.calls import BAD_VALUE
 
 LISTED_TASKS: Final = 50
 """The number of tasks that are listed for each key and queue."""
-
-_WAITING: Final = LuaScript("limits/waiting")
 
 
 class WaitingLine(NamedTuple):
@@ -52,7 +60,7 @@ class WaitingStore(LimitStore):
 
     async def lines(self, limits: Collection[str] = ()) -> list[WaitingLine]:
         """Return the longest lines of the named limits, or of all limits if `limits` is empty."""
-        now, rows = await _WAITING.run(
+        now, rows = await WAITING.run(
             self.transport, "list the waiting tasks", count=LISTED_TASKS, names=sorted(limits), durable=False
         )
         lines: list[WaitingLine] = []
