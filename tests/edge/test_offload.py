@@ -278,7 +278,7 @@ async def test_deadline_applies_at_the_center(tmp_path, monkeypatch):
         await app.start("central")
         handle = await app.work.options(deadline_s=0.3).submit("late")
         await eventually(
-            lambda: [it for it in app.net.queued("work.cams") if it.deadline < app.net.admin.store.clock.now()]
+            lambda: [it for it in app.net.queued("work.cams") if it.deadline < app.net.center.clients.store.clock.now()]
         )
         app.gates["central"].set()
         with pytest.raises(TaskExpired):

@@ -6,6 +6,7 @@ import ast
 import os
 import re
 import sys
+from datetime import datetime, timedelta
 from pathlib import Path
 from subprocess import PIPE
 from urllib.parse import quote
@@ -59,7 +60,10 @@ async def test_documented_script_submits_task_and_prints_result(fog):
     result = await run(fog)
     assert (result["schema"], result["name"], result["state"]) == ("result/1", "reports.add", "succeeded")
     assert (result["value"], result["attempts"]) == (42, 1)
-    assert result["created"] < result["started"] < result["finished"]
+    assert result["started"] < result["finished"]
+    # The script reads its own clock, whereas the worker estimates that of the store.
+    waited = datetime.fromisoformat(result["started"]) - datetime.fromisoformat(result["created"])
+    assert waited > -timedelta(seconds=1)
 
 
 async def test_documented_permissions_allow_submitting_but_not_reading_other_clients_replies(fog):
