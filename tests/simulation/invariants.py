@@ -31,6 +31,7 @@ class Guarantee(StrEnum):
     CRASH_LIMIT = "A task that crashes its worker four times fails permanently."
     DEAD_LETTER = "every permanently failed task has a dead letter"
     DELAY = "Delays, deadlines, retries and calls keep their timing even if machine clocks are wrong"
+    DISCARDED = "an expired task is counted, releases its files, and does not become a dead letter"
     DEADLINE = "A task that has not started by its deadline never runs."
     STEP = "Once a step's result is stored, the step does not run again"
     AT_ONCE = "At most `at_once` attempts run concurrently, even if workers are killed."

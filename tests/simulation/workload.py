@@ -168,7 +168,8 @@ class PlainTask(Operation):
 
     async def verify(self, state: FinalState) -> None:
         dead_letters = state.take_dead_letters(self.job)
-        self.has_lost_step = any(each.reason == "worker_lost" for each in dead_letters)
+        self.dead_letter_reasons = {dead_letter.reason for dead_letter in dead_letters}
+        self.has_lost_step = "worker_lost" in self.dead_letter_reasons
         if self.result is None:
             return
         again = _describe(await retry(lambda: self.handle.outcome(timeout=5)))
@@ -276,7 +277,16 @@ class DelayedTask(PlainTask):
 class TaskWithDeadline(PlainTask):
     def submit(self) -> Awaitable[Handle[Any]]:
         self.deadline_s = self.rng.choice((1, 4))
-        return self.app.plain.options(deadline_s=self.deadline_s).submit(self.job, self.seconds)
+        self.discards = self.rng.random() < 0.5
+        task = self.app.plain.options(deadline_s=self.deadline_s)
+        if self.discards:  # The checks read the result long after the default TTL of a discarded task.
+            task = task.options(discard_expired=True, result_ttl=3600)
+        return task.submit(self.job, self.seconds)
+
+    async def verify(self, state: FinalState) -> None:
+        await super().verify(state)
+        if self.discards:
+            self.require("expired" not in self.dead_letter_reasons, Guarantee.DISCARDED, "it has a dead letter")
 
     def check_outcome(self) -> None:
         if self.result.state == "expired":
