@@ -154,7 +154,7 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
         assert [msgspec.json.decode(each.value) for each in results] == [f"task-{n}" for n in range(len(handles))]
         # Each second's tasks were consumed within the next second, except while there was no executor.
         assert max(late[: len(late) // 2 - 1]) <= 2 * per_s
-        (first, second), in_hand = executors, 3 * 5
+        first, second = executors
         assert len(outages(first, "Started")) == 1
         assert not outages(first, "Ended")
         await eventually(lambda: outages(second, "Ended", "results"), "it is over")
@@ -163,7 +163,8 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
         # Those whose results it had already published are counted as duplicates.
         twice = lines(trace) - 1 - len(handles)
         counted = sum(len(each.logged("DuplicateResult")) for each in (*executors, reaper))
-        assert 0 <= counted <= twice <= in_hand
+        # The prefetch grows with the rate of short tasks, but stays well below one second's tasks.
+        assert 0 <= counted <= twice <= per_s
         assert (await second.stop()).code == 0
         assert not [each for each in second.logged("ActorExited") if each["exit"] == "failed"]
         assert not reaper.logged("ActorExited")
