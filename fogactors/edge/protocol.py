@@ -23,6 +23,7 @@ from fogactors.util.timeline import Epochs
 from fogactors.wire.messages import CommandOutput, Count, Number, Seconds
 from fogactors.wire.operations import Blob, CallRequest, Id, Operation, Parcel
 from fogactors.wire.releases import ReleaseManifest, ReleaseOrder
+from fogactors.wire.topology import WORK_PREFIX
 
 VERSION: Final = "site/1"
 """The AMQP `type` of a request. A gateway rejects any other version."""
@@ -303,6 +304,11 @@ AnyRequest = (
     | InquiryReply
     | Operation
 )
+
+
+def service_of(queue: str) -> str:
+    """Return the name of the service to which a task queue belongs."""
+    return queue.removeprefix(WORK_PREFIX).partition(".")[0]
 
 
 def rank_of(queue: str) -> int:

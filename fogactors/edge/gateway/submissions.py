@@ -29,6 +29,7 @@ from fogactors.edge.protocol import (
     Quote,
     is_permanent,
     rank_of,
+    service_of,
 )
 from fogactors.embedded.broker.routing import topic_matches
 from fogactors.embedded.broker.shovel import attempt_all
@@ -326,7 +327,7 @@ class SiteSubmissions:
     async def _offer(self, request: OfferRequest, item: Item) -> Quote:
         center = self._center
         queue = request.queue
-        service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
+        service = service_of(queue)
         try:
             await self._prepare_queue(queue)
             body = self._peer.unpack(item.body)
@@ -366,8 +367,7 @@ class SiteSubmissions:
         except QueueMissing:
             infos = []
         queued = sum(info.ready for info in infos)
-        service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
-        if request.limit_key.startswith(f"{service} "):
+        if request.limit_key.startswith(f"{service_of(queue)} "):
             with suppress(StoreError):
                 queued += await WaitingStore(self._store).count(request.limit_key)
         if not any(info.consumers for info in infos):

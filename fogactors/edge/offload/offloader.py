@@ -20,8 +20,8 @@ from fogactors.edge.offload.limited import LimitedTasks
 from fogactors.edge.offload.ownership import HandoverEvent
 from fogactors.edge.offload.policy import TOO_LARGE, Conditions, Decision, decide
 from fogactors.edge.offload.quotes import QUOTE_S, DailyTraffic, Quotes, RecentProblem
-from fogactors.edge.offload.sources import BrokerLocation, OffloadCandidate, candidate_in, service_of
-from fogactors.edge.protocol import rank_of
+from fogactors.edge.offload.sources import BrokerLocation, OffloadCandidate, candidate_in
+from fogactors.edge.protocol import rank_of, service_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.broker.channel import StoredMessage

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from fogactors.edge.offload.policy import Decision
+from fogactors.edge.protocol import service_of
 from fogactors.embedded.broker.channel import StoredMessage
 from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.errors import WireError
@@ -18,7 +19,6 @@ from fogactors.util.clock import loop_time
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskMessage
-from fogactors.wire.topology import WORK_PREFIX
 
 
 class MessageLocation(Protocol):
@@ -94,11 +94,6 @@ class OffloadCandidate:
     def line(self) -> tuple[str, str]:
         """The queue and the fair queue in which the task waits. They are the same at the site and at the center."""
         return self.queue, self.limit_key
-
-
-def service_of(queue: str) -> str:
-    """Return the name of the service to which a task queue belongs."""
-    return queue.removeprefix(WORK_PREFIX).partition(".")[0]
 
 
 def candidate_in(queue: MemoryQueue, stored: StoredMessage) -> OffloadCandidate | None:
