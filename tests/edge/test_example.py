@@ -42,7 +42,7 @@ def numbers(pattern: str, text: str) -> list[int]:
     return [int(group) for group in match.groups()]
 
 
-async def test_example_reports_what_it_skips(tmp_path):
+async def test_example_skips_missing_mosquitto_and_model(tmp_path):
     (tmp_path / "openssl").symlink_to(shutil.which("openssl"))  # The center needs it to create its certificate.
     output = await run_example(PATH=str(tmp_path), HF_ENDPOINT=f"http://127.0.0.1:{free_port()}")
     assert "Skipping the camera and the model update" in output
