@@ -12,7 +12,7 @@ SILENCE_S = 5
 
 sensors = Service("sensors")
 
-# A full backlog pauses the source that forwards the readings, so the watchdogs have a separate one.
+# A full backlog pauses the source that forwards the readings, so the watchdogs use a separate source.
 forwarding = MqttSource(sensors, MQTT_URL, client_id="greenhouse-forwarding", on="mqtt")
 watching = MqttSource(sensors, MQTT_URL, client_id="greenhouse-watching", on="mqtt")
 

@@ -15,7 +15,7 @@ CENTER: Final = "the center"
 OFFLOADED: Final = "offloaded to the center"
 """The start of the note in the history of such a task."""
 RECLAIMED: Final = "reclaimed by the site"
-"""The start of the note that follows if the site runs the task itself after all."""
+"""The prefix of the history note that is added when the site reclaims an offloaded task."""
 
 
 class HeldTaskStatus(Struct, kw_only=True, frozen=True):

@@ -163,7 +163,7 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
         # Those whose results it had already published are counted as duplicates.
         twice = lines(trace) - 1 - len(handles)
         counted = sum(len(each.logged("DuplicateResult")) for each in (*executors, reaper))
-        # The prefetch grows with the rate of short tasks, but stays well below one second's tasks.
+        # The prefetch grows with the rate of short tasks, but stays well below the number of tasks per second.
         assert 0 <= counted <= twice <= per_s
         assert (await second.stop()).code == 0
         assert not [each for each in second.logged("ActorExited") if each["exit"] == "failed"]

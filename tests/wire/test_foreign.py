@@ -61,7 +61,7 @@ async def test_documented_script_submits_task_and_prints_result(fog):
     assert (result["schema"], result["name"], result["state"]) == ("result/1", "reports.add", "succeeded")
     assert (result["value"], result["attempts"]) == (42, 1)
     assert result["started"] < result["finished"]
-    # The script reads its own clock, whereas the worker estimates that of the store.
+    # The script reads its own clock, whereas the worker estimates the store's clock.
     waited = datetime.fromisoformat(result["started"]) - datetime.fromisoformat(result["created"])
     assert waited > -timedelta(seconds=1)
 

@@ -67,7 +67,7 @@ class InboundMessage:
 
 
 class _PahoClient(Client):
-    """The uses of paho's private API."""
+    """A paho client that contains all uses of paho's private API."""
 
     def ping(self) -> None:
         self._send_pingreq()

@@ -5,7 +5,7 @@ a restart. Overlapping patterns therefore share one subscription, and the source
 
 A broker labels each message with its subscription's identifier (MQTT 5.0, section 3.3.4). Our identifiers encode the
 positions of a filter's wildcards, so the identifier and the topic together determine the filter. MQTT cannot list a
-session's subscriptions, so this is how we find those that an earlier version of the application has left behind.
+session's subscriptions, so the source uses the identifiers to detect obsolete ones from earlier application versions.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class TopicPattern:
 
 
 def covering_filters(filters: Iterable[str]) -> list[str]:
-    """Return filters that match every topic of the given ones, and of which no two match the same topic."""
+    """Return non-overlapping filters that together cover every topic that `filters` match."""
     pending = list(filters)
     disjoint: list[str] = []
     while pending:

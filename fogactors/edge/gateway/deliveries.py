@@ -156,7 +156,7 @@ class Deliveries:
         started = loop_time()
         mail = Mail()
         async with self._lock:
-            # The previous poll must have finished. Otherwise, it could take a result, and its reply may be lost.
+            # The previous poll must finish first. Otherwise, it could consume a result and its reply could be lost.
             self._watch(request)
             saved = [held for held in self._held if held.key in request.saved]
             for held in saved:

@@ -451,7 +451,7 @@ class Handover:
             self._add_to_history(site.history, result)
 
     def _count_failure(self, outcome: TaskResult | None) -> None:
-        """Count a failure at the center, unless the site's own run has shown that the input was at fault."""
+        """Count a failure at the center, unless the task also failed at the site, which indicates bad input."""
         has_failed_locally = self._is_reclaimed and outcome is not None and outcome.state == "failed"
         if not has_failed_locally and self._site.estimates.count_failure(self.task):
             name = self.task.message.name

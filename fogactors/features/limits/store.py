@@ -118,7 +118,7 @@ _REVIEW_BACKUPS: Final = LuaScript("limits/review_backups")
 _END_SWEEP: Final = LuaScript("limits/end_sweep")
 _SCAN: Final = LuaScript("limits/scan")
 WAITING: Final = LuaScript("limits/waiting")
-"""The script of `waiting`. It is defined here, because the process that serves the store must know every script."""
+"""The script that `waiting` uses. It is defined here because the process that serves the store needs every script."""
 
 Position = Annotated[int, Meta(gt=0, lt=2**53)]
 Finding = Literal["finished", "unfinished", "restored", "lost"]
