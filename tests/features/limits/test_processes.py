@@ -167,8 +167,9 @@ async def test_queues_shows_the_largest_keys_and_purge_removes_them_with_their_b
         return await keys() == [("number=7", 4), ("number=8", 1)]
 
     async with app.code.service as service:
-        handles = await service.submit_many(app.code.limited.call(number) for number in (7, 8, 7, 8, 7, 7, 7))
-        await service.results(handles[:2], timeout=60)
+        # Any task of a burst may be the first to reach the store, so use up each key's rate beforehand.
+        await service.results(await service.submit_many(map(app.code.limited.call, (7, 8))), timeout=60)
+        handles = await service.submit_many(map(app.code.limited.call, (7, 8, 7, 7, 7)))
         await eventually(is_waiting, "two waiting keys", 60)
         assert "number=7" in (await fog.run("queues")).out
         hidden = await fog.run("queues", CONSOLE__HIDE="number")
@@ -177,7 +178,7 @@ async def test_queues_shows_the_largest_keys_and_purge_removes_them_with_their_b
         worker.kill9()
         done = await fog.run("task", "purge", queue, "--yes", "--json")
         assert json.loads(done.out)["cancelled"] == 5
-        assert {(await handle.outcome(60)).state for handle in handles[2:]} == {"cancelled"}
+        assert {(await handle.outcome(60)).state for handle in handles} == {"cancelled"}
     assert await keys() == []
     async with connected(fog.services) as bus:
         assert (await bus.inspect(backup_queue(service.name))).ready == 0
