@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
@@ -18,6 +18,9 @@ from fogactors.runtime.config.check import Finding
 from fogactors.runtime.config.settings import Settings
 from fogactors.service.loading import importing
 from fogactors.service.service import Service
+
+if TYPE_CHECKING:
+    from fogactors.contrib.celery.worker import Worker
 
 TARGET: Final = "fogactors.contrib.celery.loaded:service"
 """The service that runs the Celery application."""
@@ -33,29 +36,31 @@ Pool = Annotated[
     Literal["prefork", "threads"] | None,
     typer.Option("--pool", help="Where Celery tasks run. Defaults to the worker_pool setting."),
 ]
-NoBeat = Annotated[bool, typer.Option("--no-beat", help="Do not run Celery's beat_schedule.")]
+Beat = Annotated[
+    bool | None, typer.Option("--beat/--no-beat", "-B", help="Whether to run Celery's beat_schedule. Off by default.")
+]
 
 
 def with_celery(
-    services: Sequence[str] | None, app: str | None, queues: list[str] | None, pool: str | None, no_beat: bool
+    services: Sequence[str] | None, app: str | None, queues: list[str] | None, pool: str | None, beat: bool | None
 ) -> tuple[str, ...]:
     """Return the services to run, and pass the Celery options to the processes that will import the application."""
     targets = list(services or ())
     if app is not None:
-        _export_options(app, queues or (), pool, has_beat=not no_beat)
+        _export_options(app, queues or (), pool, beat)
         targets.append(TARGET)
-    elif queues or pool or no_beat:
-        raise ConfigError("--queues, --pool and --no-beat require --celery")
+    elif queues or pool or beat is not None:
+        raise ConfigError("--queues, --pool, --beat and --no-beat require --celery")
     return tuple(dict.fromkeys(targets))
 
 
-def _export_options(app: str, queues: Sequence[str] = (), pool: str | None = None, *, has_beat: bool = True) -> None:
+def _export_options(app: str, queues: Sequence[str] = (), pool: str | None = None, beat: bool | None = None) -> None:
     """Put the Celery options in the environment. Raises `ConfigError` if Celery is not installed."""
     if find_spec("celery") is None:
         raise ConfigError("--celery requires the [celery] extra: pip install 'path/to/fogactors[celery]'")
     names = [name.strip() for name in ",".join(queues).split(",") if name.strip()]
     environment = {name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")}
-    options = {"target": app, "queues": names, "pool": pool, "has_beat": has_beat, "environment": environment}
+    options = {"target": app, "queues": names, "pool": pool, "beat": beat, "environment": environment}
     os.environ[OPTIONS] = json.dumps(options)
 
 
@@ -66,27 +71,36 @@ def module_of(target: str) -> str:
     return target
 
 
-def load_worker(settings: Callable[[], Settings]) -> Service:
-    """Import the Celery application, and return its service. Raises `ConfigError` if it cannot run."""
+def import_worker() -> Worker:
+    """Import the Celery application that `with_celery` has selected. Raises `ConfigError`."""
     with importing(module_of(TARGET)):
-        worker = import_module(TARGET.partition(":")[0]).worker
-    from fogactors.contrib.celery.check import find_problems
+        return import_module(TARGET.partition(":")[0]).worker
+
+
+def load_worker(settings: Callable[[], Settings]) -> Service:
+    """Import and check the Celery application, and return its service. Raises `ConfigError` if it cannot run."""
+    worker = import_worker()
+    from fogactors.contrib.celery.check import check_application
 
     loaded = settings()
-    findings = find_problems(worker, loaded)
-    for finding in findings:
+    findings = check_application(worker, loaded)
+    for finding in sorted(findings, key=lambda finding: finding.level, reverse=True):
         print_stderr(f"{finding.level}: {finding.key}: {finding.text}")
     if any(finding.level == "error" for finding in findings):
         raise ConfigError(f"the Celery application {worker.target} cannot run; fix the errors above")
-    return worker.prepare(loaded)
+
+    service = worker.prepare(loaded)
+    # Child processes do not load the settings, which determine the worker's name.
+    os.environ[OPTIONS] = json.dumps(json.loads(os.environ[OPTIONS]) | {"hostname": worker.hostname})
+    return service
 
 
-def check_celery(app: str, settings: Settings) -> list[Finding]:
+def check_celery(app: str, beat: bool | None, settings: Settings) -> list[Finding]:
     """Return the problems and behavior differences that affect a Celery application on fogactors."""
     _export_options(app)
-    from fogactors.contrib.celery.check import find_differences, find_problems
+    from fogactors.contrib.celery.check import check_application
     from fogactors.contrib.celery.worker import Worker
 
     with importing(app):
-        worker = Worker(app)
-    return [*find_problems(worker, settings), *find_differences(worker, settings)]
+        worker = Worker(app, beat=beat)
+    return check_application(worker, settings)

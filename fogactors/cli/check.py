@@ -9,7 +9,7 @@ from rich.text import Text
 
 from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.cli.application import find_service
-from fogactors.cli.celery import CeleryApp, check_celery
+from fogactors.cli.celery import Beat, CeleryApp, check_celery
 from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
 from fogactors.cli.control import EXIT_NO_PROCESSES, NodeOption, WaitOption, ask_roles, print_replies
 from fogactors.core import ChildSpec, SupervisorSpec
@@ -43,13 +43,14 @@ def check(
     json: Json = False,
     values: Annotated[bool, typer.Option("--values", help="Also print every value and its source.")] = False,
     celery: CeleryApp = None,
+    beat: Beat = None,
 ) -> None:
     """Check for conflicting settings and for tasks, handlers, calls and schedules that can never run."""
     settings = load_settings(imports)
     findings = find(settings)
     findings += unrunnable(settings, tiers_of(settings), [find_service(target) for target in services or ()])
     if celery:
-        findings += check_celery(celery, settings)
+        findings += check_celery(celery, beat, settings)
     findings.sort(key=lambda finding: finding.level)
 
     failed = any(finding.level == "error" for finding in findings)

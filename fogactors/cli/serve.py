@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from fogactors.cli.celery import CeleryApp, NoBeat, Pool, Queues, with_celery
+from fogactors.cli.celery import Beat, CeleryApp, Pool, Queues, with_celery
 from fogactors.cli.common import Imports
 from fogactors.cli.startup import ServerOptions, start_role, start_up, start_worker
 from fogactors.cli.workers import Options, WorkerCommand
@@ -109,14 +109,14 @@ def worker(
     celery: CeleryApp = None,
     queues: Queues = None,
     pool: Pool = None,
-    no_beat: NoBeat = False,
+    beat: Beat = None,
 ) -> None:
     """Start a worker for a service's tasks, events, calls and actors.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     options = _capacity(cpu, memory, concurrency, processes)
     services = [service] if service else []
-    targets = with_celery(services, celery, queues, pool, no_beat)
+    targets = with_celery(services, celery, queues, pool, beat)
     if len(targets) != 1:
         raise ConfigError("specify either a service, such as shop.jobs:shop, or a Celery application with --celery")
     start_worker(WorkerCommand("worker", targets, None, options, labels, tier, reload))
@@ -164,7 +164,7 @@ def up(
     celery: CeleryApp = None,
     queues: Queues = None,
     pool: Pool = None,
-    no_beat: NoBeat = False,
+    beat: Beat = None,
 ) -> None:
     """Start an embedded broker, store and workers.
 
@@ -178,7 +178,7 @@ def up(
 
     site = {"uplink.token": token, "uplink.releases": releases, "node.name": name}
     options = {**_capacity(cpu, memory_mb, concurrency, processes), **site}
-    targets = with_celery(services, celery, queues, pool, no_beat)
+    targets = with_celery(services, celery, queues, pool, beat)
     command = WorkerCommand("up", targets, imports, options, labels, tier, reload)
     start_up(command, ServerOptions(data, memory, sync, address), print_unit_file=service_file)
 

@@ -15,7 +15,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import Final
@@ -88,25 +88,29 @@ async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") 
             raise ConfigError(f"no task queue matches {pattern!r}; run `fogactors queues --all` to list the queues")
 
     store = await clients.open_store()
-    bus = await clients.open_bus()
+    plan = await plan_queued(await clients.open_bus(), store, queues, name)
+    listed: dict[str, TaskSummary] = {}
+    async with aclosing(TaskSearch(store, hidden=())) as search:
+        for state in _PENDING:
+            wanted = TaskFilter(name=name, state=state, until=plan.at.isoformat())
+            for task in await search.find(wanted, plan.at, sys.maxsize, queues):
+                listed[task.id] = task
+    return replace(plan, listed=listed)
+
+
+async def plan_queued(bus: Bus, store: Store, queues: Sequence[str], name: str = "") -> PurgePlan:
+    """Find the tasks in the given queues and their fair queues. Delayed and prefetched tasks are not included."""
     now = store.clock.now()
     ready = dict.fromkeys(queues, 0)
     if not name:
-        for queue in queues:  # The counts in the report can be several seconds old.
+        for queue in queues:
             ready[queue] = (await bus.inspect(queue)).ready
 
     limited: dict[str, Entry] = {}
     async for entry in LimitStore(store).entries():
         if entry.queue in ready and fnmatchcase(entry.name, name or "*"):
             limited[entry.id] = entry
-
-    listed: dict[str, TaskSummary] = {}
-    async with aclosing(TaskSearch(store, hidden=())) as search:
-        for state in _PENDING:
-            wanted = TaskFilter(name=name, state=state, until=now.isoformat())
-            for task in await search.find(wanted, now, sys.maxsize, queues):
-                listed[task.id] = task
-    return PurgePlan(now, ready, limited, listed)
+    return PurgePlan(now, ready, limited, listed={})
 
 
 class Purge:

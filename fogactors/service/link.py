@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 _log: Final = logging.getLogger("fogactors.service")
 
 
-async def settings_of(service: Service) -> Settings:
-    """Return the settings that a service connects with. Raises the same errors as `discover`."""
+async def settings_of(service: Service, *, waits: bool = True) -> Settings:
+    """Return the settings that a service connects with. See `discover` for `waits` and for the errors."""
     host = current_host.get() or next(iter(remote_hosts), None)
     if host is not None and service in host.services:
         return host.settings
@@ -48,17 +48,17 @@ async def settings_of(service: Service) -> Settings:
         return host.settings  # An edge site forwards the tasks of all other services.
     env = with_urls(os.environ, bus=service.url, store=service.store)
     config = None if host is None else host.config
-    settings = await discover(service, load(config, env, default_ok=True))
+    settings = await discover(service, load(config, env, default_ok=True), waits=waits)
     if host is not None and settings.is_unconfigured:
         return host.settings
     return settings
 
 
-async def discover(service: Service, settings: Settings) -> Settings:
+async def discover(service: Service, settings: Settings, *, waits: bool = True) -> Settings:
     """Return settings that point to the service's `fogactors up` instance, if it exists and no broker is configured.
 
     Raises:
-        BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
+        BusUnavailable: The instance is not running, and did not start within `[bus] boot_wait_s` if `waits` is true.
         ConfigError: The instance belongs to another user, or a test would use the servers in `actors.toml`.
     """
     if is_isolated():
@@ -67,12 +67,21 @@ async def discover(service: Service, settings: Settings) -> Settings:
         remember(service.name, settings.bus.url)
     elif path := find(service.name, service.internals.origin):
         check_instance(service.internals.title, path)
-        instance = await attach(path, service.name, settings.bus.boot_wait_s, service.internals.origin)
+        wait_s = settings.bus.boot_wait_s if waits else 0.0
+        instance = await attach(path, service.name, wait_s, service.internals.origin)
         host = current_host.get()
         if host is not None and host.settings.bus.url == instance.url:
             return host.settings
         return with_instance(settings, instance.url)
     return settings
+
+
+async def probe_broker(service: Service, timeout_s: float) -> None:
+    """Make one attempt to connect to a service's broker. Raises `BusUnavailable` and `AccessRefused`."""
+    settings = await settings_of(service, waits=False)
+    if not settings.bus.is_embedded:
+        async with connect(settings, f"{service.name}-probe") as clients:
+            await clients.open_bus(timeout_s)
 
 
 @asynccontextmanager

@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     from typing import Self, Unpack
 
     from fogactors.tasks.client.handle import Handle, TaskClient
+    from fogactors.tasks.executor.inspection import Inspection
     from fogactors.wire.messages import ErrorInfo, Priority, TaskMessage
 
 
@@ -849,6 +850,8 @@ class Registry:
         """A function that `get` calls with an unknown name. It may import the module that defines the task."""
         self.on_abort: Callable[[Aborted], None] | None = None
         """A function that the executor calls in a thread when a task that has a `submission` is aborted."""
+        self.summarize: Callable[[Inspection], object] = lambda inspection: None
+        """A function that creates the reply to the `summarize` command, which submitters are permitted to send."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._tasks

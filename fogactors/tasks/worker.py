@@ -82,6 +82,9 @@ def build_worker(
         await ask(control, Place(str(placement)))
         return True
 
+    async def summarize(control: ControlActor, _: Control) -> object:
+        return registry.summarize(await ask(control, Inspect()))
+
     handlers: dict[Command, CommandHandler] = {
         "place": place,
         "cancel": lambda control, command: ask(control, Cancel(command.task_id or "", command.generation)),
@@ -90,6 +93,7 @@ def build_worker(
         "stack": lambda control, command: ask(control, Examine(command.task_id or "", with_stack=True)),
         "refresh": lambda control, _: ask(control, Refresh()),
         "inspect": lambda control, _: ask(control, Inspect()),
+        "summarize": summarize,
         **(commands or {}),
     }
     if pause_state is not None:

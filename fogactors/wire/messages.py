@@ -846,6 +846,7 @@ Command = Literal[
     "refresh",
     "inspect",
     "describe",
+    "summarize",
     "place",
     "logs",
     "stack",

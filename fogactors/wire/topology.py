@@ -37,7 +37,7 @@ CONTROL: Final = "system.fanout"
 The commands are `pause`, `resume`, `drain`, `tree`, `refresh`, `inspect` and `describe`.
 """
 TASK_CONTROL: Final = "tasks.fanout"
-"""The exchange for the commands that submitters may send: `where`, `place` and `describe`."""
+"""The exchange for the commands that submitters may send: `where`, `place`, `describe` and `summarize`."""
 CANCELLATIONS: Final = "cancellations"
 """The exchange for the `cancel` command, and the stream that keeps it for workers that cannot read the store."""
 CLUSTER: Final = "cluster.fanout"
@@ -266,7 +266,7 @@ def command_exchange(command: Command) -> str:
     """
     if command == "cancel":
         return CANCELLATIONS
-    if command in ("where", "place", "describe"):
+    if command in ("where", "place", "describe", "summarize"):
         return TASK_CONTROL
     return CONTROL
 

@@ -161,12 +161,20 @@ def test_stop_timeout_follows_the_settings(tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.parametrize(("setting", "options"), [("", ["--no-beat"]), ("app.conf.beat_scheduler = 'other:Beat'", [])])
+def test_celery_worker_leaves_the_schedule_to_celery_beat(tmp_path, setting, options):
+    done = init(tmp_path, CELERY.format(options="") + setting, "--celery", "shop", *options)
+    assert done.returncode == 0, done.stderr
+    assert "--no-beat" in executor(tmp_path)["command"]
+
+
+@pytest.mark.system
 @pytest.mark.parametrize(("options", "low_s", "high_s"), [("time_limit=900", 900, 1000), ("", 86_400, 100_000)])
 def test_celery_worker_may_finish_its_longest_task(tmp_path, options, low_s, high_s):
     done = init(tmp_path, CELERY.format(options=options), "--celery", "shop", "-Q", "celery,mail")
     assert done.returncode == 0, done.stderr
     found = executor(tmp_path)
-    assert found["command"] == ["worker", "--celery", "shop", "--queues", "celery,mail", "--tier", "medium"]
+    assert found["command"] == ["worker", "--celery", "shop", "--queues", "celery,mail", "--beat", "--tier", "medium"]
     assert low_s < int(found["stop_grace_period"].removesuffix("s")) < high_s
     assert "celery==" in (tmp_path / "requirements.txt").read_text()
 

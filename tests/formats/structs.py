@@ -35,6 +35,8 @@ STRUCTS = {
     "task_failure": "features.actors.outcomes:TaskFailure",
     "flow_failure": "features.flows.results:FlowFailure",
     "celery_message": "contrib.celery.message:CeleryMessage",
+    "celery_entry": "contrib.celery.beat:EncodedEntry",
+    "celery_worker": "contrib.celery.inspection:WorkerSummary",
     # Store records and notifications.
     "actor_record": "features.actors.turn:ActorRecord",
     "actor_problem": "features.actors.turn:ActorProblem",

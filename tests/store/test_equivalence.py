@@ -28,7 +28,7 @@ from fogactors.features.actors.store import ActorStore, Batch, HostStep, Replies
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
-from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
 from fogactors.features.limits.store import CLAIMS, DISMISSED, READY, Entry, Release, Request, Rule
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.limits.waiting import WaitingStore
@@ -408,6 +408,7 @@ FEATURES = [
         call("limits.requeue", permit, may_have_run=st.booleans()),
         call("limits.finish", permit),
         call("backlogs"),
+        call("count_waiting", one(["q"], ["other"])),
     ],
     [
         call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
@@ -467,6 +468,7 @@ def add_features(store: Store) -> None:
     store.dlq = DeadLetterIndex(store)
     store.actors = ActorStore(store)
     store.actor_inspection = ActorInspection(store)
+    store.count_waiting = partial(count_waiting, store)
     store.backlogs, store.copy_actor = partial(limit_backlogs, store), partial(copy_actor, store.transport)
     store.writer = store.heartbeat_writer()
 

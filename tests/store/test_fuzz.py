@@ -23,7 +23,7 @@ from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnRep
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, FlowHead, FlowNode
 from fogactors.features.flows.store import FlowStore
-from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.store import Store
@@ -143,6 +143,7 @@ async def check_other_work(store: Store) -> None:
         await holder.claim(0)
     assert await holder.claim(entries=[limits.entry("new-7")]) == ["new-7"]
     await limit_backlogs(store)
+    await count_waiting(store, ["work.shop"])
     assert await ScheduleStore(store).swap("s/new", "", stored("s/new", "a", 60))
     assert "s/new" in await ScheduleStore(store).ids("", 100)
     await store.history.append(b"chunk")

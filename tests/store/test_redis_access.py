@@ -18,7 +18,7 @@ from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterInde
 from fogactors.features.flows.store import FlowStore
 from fogactors.features.history.index import TaskFilter
 from fogactors.features.history.search import TaskSearch
-from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
 from fogactors.features.limits.store import CHANNEL, LimitStore, Rule
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.schedules.store import ScheduleStore
@@ -93,6 +93,7 @@ for operation, roles in {
     "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},
     "free_payloads": ("dlq-reaper", "admin", "redis-admin"),
     "limit_backlogs": (*READERS, "dlq-reaper", "metrics-sink"),
+    "count_waiting": (*READERS, "dlq-reaper", "metrics-sink", "task-submitter", "task-worker"),
     "use_fair_queues": (*WORKERS, *READERS),
     "listen_limits": (*WORKERS, *READERS),
     "read_limited_task": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway"),
@@ -179,6 +180,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "use_fair_queues": use_fair_queues,
         "read_limited_task": lambda: LimitStore(store).entry("me-1"),
         "limit_backlogs": lambda: limit_backlogs(store),
+        "count_waiting": lambda: count_waiting(store, ["work.shop"]),
         "listen_limits": lambda: listen(CHANNEL + "shop"),
         "put_step": lambda: StepStore(store).put("me-1", "charge", "1", 60),
         "expire_steps": lambda: StepStore(store).expire("parent", 60),

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
 from fogactors.cli.application import find_service
-from fogactors.cli.celery import TARGET, CeleryApp, NoBeat, Pool, Queues, load_worker, with_celery
+from fogactors.cli.celery import TARGET, Beat, CeleryApp, Pool, Queues, import_worker, load_worker, with_celery
 from fogactors.cli.common import Json, load_settings, print_result
 from fogactors.cli.deploy.common import ENV
 from fogactors.cli.workers import shutdown_timeout_s
@@ -37,22 +39,27 @@ def init(
     celery: CeleryApp = None,
     queues: Queues = None,
     pool: Pool = None,
-    no_beat: NoBeat = False,
+    beat: Beat = None,
     json: Json = False,
 ) -> None:
     """Write a Dockerfile, actors.toml, stack.override.yml and .env for the application in this directory.
 
     Imports the application to derive its permissions and stop timeout. Existing files are kept; missing entries are
     appended to .env, actors.toml, .gitignore and .dockerignore."""
-    targets = with_celery([service] if service else [], celery, queues, pool, no_beat)
+    targets = with_celery([service] if service else [], celery, queues, pool, beat)
     if len(targets) != 1:
         raise ConfigError("specify either a service, such as shop.jobs:shop, or a Celery application with --celery")
-    if celery is None:
-        command = ["worker", targets[0]]
-    else:
-        command = _celery_command(celery, queues, pool, no_beat)
+    for name, value in read_env(ENV).items():  # The application will have these variables in its container.
+        os.environ.setdefault(name, value)
+    with _explaining_missing_variables():
+        if celery is None:
+            application = find_service(targets[0])
+            command = ["worker", targets[0]]
+        else:
+            command = _celery_command(celery, queues, pool, _choose_beat())
+            application = load_worker(load_settings)
 
-    needs = _inspect(targets[0], command)
+    needs = _inspect(targets[0], application, command)
     outcomes = write_files(Path(), needs, {"FOG_REGISTRY": registry} if registry else {})
     lines = [f"{file.action:<8}  {file.file:<20}  {file.note}".rstrip() for file in outcomes]
     print_result(
@@ -60,19 +67,27 @@ def init(
     )
 
 
-def _celery_command(app: str, queues: list[str] | None, pool: str | None, no_beat: bool) -> list[str]:
+def _choose_beat() -> bool:
+    """Return whether the workers run `beat_schedule`. They do by default, because the stack has no `celery beat`."""
+    worker = import_worker()
+    from fogactors.contrib.celery.beat import needs_celery_beat
+
+    if worker.beat is None:
+        worker.beat = not needs_celery_beat(worker.app)
+    return bool(worker.beat)
+
+
+def _celery_command(app: str, queues: list[str] | None, pool: str | None, beat: bool) -> list[str]:
     command = ["worker", "--celery", app]
     if queues:
         command += ["--queues", ",".join(queues)]
     if pool:
         command += ["--pool", pool]
-    if no_beat:
-        command.append("--no-beat")
+    command.append("--beat" if beat else "--no-beat")
     return command
 
 
-def _inspect(target: str, command: list[str]) -> ApplicationNeeds:
-    service = _import_service(target)
+def _inspect(target: str, service: Service, command: list[str]) -> ApplicationNeeds:
     modules = own_modules(Path())
     usage = scan(modules)
     internals = service.internals
@@ -95,14 +110,10 @@ def _inspect(target: str, command: list[str]) -> ApplicationNeeds:
     return ApplicationNeeds(tuple(command), tuple(worker_roles), tuple(client_roles), stop_s, usage, environment)
 
 
-def _import_service(target: str) -> Service:
-    """Import the application with the variables in `.env`, as it will have them in its container."""
-    for name, value in read_env(ENV).items():
-        os.environ.setdefault(name, value)
+@contextmanager
+def _explaining_missing_variables() -> Generator[None]:
     try:
-        if target == TARGET:
-            return load_worker(load_settings)
-        return find_service(target)
+        yield
     except ConfigError as error:
         if isinstance(error.__cause__, KeyError):
             raise ConfigError(f"{error}; if that is an environment variable, set it in {ENV}") from error

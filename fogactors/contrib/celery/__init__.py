@@ -6,7 +6,8 @@ rest:
 | Module | Replaces |
 |---|---|
 | `transport` | The broker. It submits each message as a task with the same name and ID. |
-| `control` | Remote control: `revoke` and `inspect` |
+| `queues` | The broker's queue operations: depth and `purge` |
+| `control` | Remote control. `inspection` asks the workers about their state. |
 | `worker` | The worker and its lifecycle signals. `tracer` runs each task. |
 | `beat` | The beat process |
 """

@@ -30,21 +30,22 @@ _DIFFERENT: Final = {
     "worker_max_memory_per_child": 'has no effect; set a limit for each task with fogactors={"memory_mb": ...}',
     "worker_prefetch_multiplier": "has no effect; the prefetch count adapts to the duration of the tasks",
     "worker_state_db": "has no effect; revocations are kept in the store for seven days",
-    "broker_transport_options": "has no effect, except that Redis's priority options make 0 the highest priority",
+    "broker_transport_options": "has no effect, except for the connection retry options and Redis's priority order",
 }
 _REPLACED: Final = re.compile(r"(beat|broker|control|event|worker)_.*|task_.*(queue_type|delivery_mode)")
 """The settings for the components that fogactors replaces. Celery itself applies all other settings."""
 _APPLIED: Final = re.compile(
-    r"beat_scheduler?|broker_(.*url|transport|pool_.*)|worker_(concurrency|disable_rate_limits|max_tasks_per_child|pool)"
+    r"beat_scheduler?|broker_(.*url|transport|pool_.*|connection_timeout)"
+    r"|worker_(concurrency|disable_rate_limits|max_tasks_per_child|pool)"
 )
 """The settings in `_REPLACED` that still take effect."""
 _UNSENT: Final = ("task_received", "task_rejected", "task_unknown", "heartbeat_sent", "worker_before_create_process")
 _ACKNOWLEDGMENT: Final = ("acks_on_failure_or_timeout", "acks_on_failure", "acks_on_timeout")
 
 
-def find_problems(worker: Worker, settings: Settings) -> list[Finding]:
-    """Return the findings that a worker prints at startup. Any error prevents the worker from starting."""
-    return list(_problems(worker, worker.app.conf, settings.bus.max_time_limit_s))
+def check_application(worker: Worker, settings: Settings) -> list[Finding]:
+    """Return the findings that `check` and a starting worker print. Any error prevents the worker from starting."""
+    return [*_problems(worker, worker.app.conf, settings.bus.max_time_limit_s), *_differences(worker, settings)]
 
 
 def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
@@ -62,19 +63,40 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
                 f"queue {queue.alias or queue.name}",
                 "Broadcast queues are not supported; use one queue for each worker",
             )
-    entries = beat.entries_of(worker.app) if worker.has_beat else {}
-    for name, entry in entries.items():
-        if beat.timing_of(entry["schedule"], worker.app) is None:
-            text = f"{entry['schedule']!r} is not supported; to run it, use --no-beat and `celery beat`"
-            yield Finding("warning", f"beat_schedule {name!r}", text)
-    if beat.uses_other_scheduler(worker.app):
-        yield Finding("warning", "beat_scheduler", "periodic tasks run only while `celery beat` runs, as before")
+    yield from _beat_problems(worker)
     for name, task in _own_tasks(worker):
         if problem := time_limit_error(task.time_limit, longest_s):
             yield Finding("error", "time_limit", f"task {name}: {problem}")
 
 
-def find_differences(worker: Worker, settings: Settings) -> list[Finding]:
+def _beat_problems(worker: Worker) -> Iterator[Finding]:
+    app = worker.app
+    entries = beat.entries_of(app)
+    keep_beat = "run `celery beat`, and pass --no-beat"
+    if worker.beat is None:
+        if beat.needs_celery_beat(app):
+            yield Finding("warning", "beat_scheduler", f"workers do not run periodic tasks; {keep_beat}")
+        elif entries:
+            text = "workers do not run it by default; pass --beat, or pass --no-beat if `celery beat` runs it"
+            yield Finding("warning", "beat_schedule", f"{text} ({_listed(list(entries))})")
+    if not worker.beat:
+        return
+
+    if beat.has_custom_scheduler(app):
+        yield Finding("error", "beat_scheduler", f"--beat cannot use {app.conf.beat_scheduler}; {keep_beat}")
+    elif beat.needs_celery_beat(app):
+        yield Finding("warning", "beat_scheduler", f"--beat ignores the entries of django-celery-beat; {keep_beat}")
+    for name, entry in entries.items():
+        if beat.timing_of(entry["schedule"], app) is None:
+            yield Finding("warning", f"beat_schedule {name!r}", f"{entry['schedule']!r} is not supported; {keep_beat}")
+    if signals.beat_init.receivers:
+        yield Finding("warning", "signal beat_init", "is not sent by --beat")
+    if app.conf.beat_schedule:
+        text = "--beat runs it, so stop `celery beat` or pass --no-beat"
+        yield Finding("warning", "beat_schedule", f"{text}; intervals are rounded to seconds and aligned to the clock")
+
+
+def _differences(worker: Worker, settings: Settings) -> list[Finding]:
     """Return the differences that do not prevent the application from running."""
     tasks: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for name, task in _own_tasks(worker):
@@ -98,9 +120,6 @@ def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
     for queue in app.amqp.queues.values():
         if any((queue.queue_arguments, queue.max_priority, queue.max_length, queue.message_ttl)):
             yield f"queue {queue.name}", "its arguments have no effect"
-    if worker.has_beat and app.conf.beat_schedule:
-        text = "workers run it, so stop `celery beat` or pass --no-beat; intervals are rounded to whole seconds"
-        yield "beat_schedule", f"{text} and aligned to the clock"
     if app.steps["worker"] or app.steps["consumer"]:
         yield "app.steps", "custom bootsteps do not run"
     for name in _UNSENT:

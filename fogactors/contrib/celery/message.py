@@ -14,10 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from urllib.parse import urlsplit
 
+from kombu.serialization import dumps
 from kombu.utils import json
 from msgspec import Raw, Struct, field, structs
 
 from fogactors.runtime.discovery import CELERY
+from fogactors.service.blocking import loop
 from fogactors.service.service import Service
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.placement import LABEL
@@ -29,6 +31,7 @@ from fogactors.wire.ids import REVOCATION, is_custom
 
 if TYPE_CHECKING:
     from fogactors.service.client.base import Client
+    from fogactors.service.client.direct import DirectClient
 
 T = TypeVar("T")
 
@@ -76,6 +79,13 @@ class CeleryMessage(Struct):
         """The IDs whose cancellation revokes this message."""
         stamps = cast("dict[str, Any]", self.headers.get("stamps") or {})
         return [revocation_of(self.headers["id"]), *stamp_revocations(stamps)]
+
+
+def serialize(value: object, serializer: str) -> tuple[str, str, bytes]:
+    """Encode a value with one of kombu's serializers. Return the content type, the content encoding and the body."""
+    serialized: Any = dumps(value, serializer)
+    content_type, encoding, body = serialized
+    return content_type, encoding, body.encode(encoding) if isinstance(body, str) else body
 
 
 def encodable(text: object) -> str:
@@ -128,15 +138,25 @@ def connection_of(service: Service, *, can_relay: bool = True) -> Service:
 
 def call(service: Service, function: Callable[[Client], Awaitable[T]]) -> T:
     """Run a function on the service's connection. Like Celery's API, this blocks even in an event loop."""
-    blocking = service.blocking
+    return _block(lambda: service.blocking.run_in_loop(lambda _: service.internals.use(function)))
 
-    def run() -> T:
-        return blocking.run_in_loop(lambda _: service.internals.use(function))
 
+def call_directly(service: Service, function: Callable[[DirectClient], Awaitable[T]]) -> T:
+    """Run a function that needs the broker or store client. A child process opens a separate connection for it."""
+    service = connection_of(service, can_relay=False)
+    return _block(lambda: service.blocking.run_in_loop(lambda _: service.internals.connection.run(function)))
+
+
+def call_unconnected(function: Callable[[], Awaitable[T]]) -> T:
+    """Run a function in the background event loop, without connecting a service."""
+    return _block(lambda: loop.current().call(function))
+
+
+def _block(function: Callable[[], T]) -> T:
     if not in_event_loop():
-        return run()
+        return function()
     with ThreadPoolExecutor(1) as pool:
-        return pool.submit(copy_context().run, run).result()
+        return pool.submit(copy_context().run, function).result()
 
 
 def url_of(app: Any) -> str | None:

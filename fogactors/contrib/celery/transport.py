@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import logging
-from collections import deque
-from functools import cached_property
-from typing import Any, Final
+from collections.abc import Iterator
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final
 
 import amqp
+import anyio
 from celery import current_app
+from kombu.exceptions import OperationalError
 from kombu.serialization import dumps, loads
 from kombu.transport import virtual
 
-from fogactors.contrib.celery import control
+from fogactors.bus.base import CONNECT_TIMEOUT_S, Bus
+from fogactors.bus.commands import COMMAND_WAIT_S
+from fogactors.contrib.celery import control, queues
 from fogactors.contrib.celery.internals import active_apps
 from fogactors.contrib.celery.message import (
     LEGACY_TIME_LIMIT_S,
@@ -20,6 +23,8 @@ from fogactors.contrib.celery.message import (
     SIGNATURE,
     CeleryMessage,
     call,
+    call_directly,
+    call_unconnected,
     connection_of,
     current_run,
     is_broadcast,
@@ -30,16 +35,21 @@ from fogactors.contrib.celery.message import (
     url_of,
 )
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, StoreUnavailable
+from fogactors.service.link import probe_broker
 from fogactors.service.service import Service
 from fogactors.tasks.retry import MIN_STEP_S
+from fogactors.util.clock import unix_time
 from fogactors.util.entropy import random_hex
 from fogactors.wire.messages import Priority
+
+if TYPE_CHECKING:
+    from fogactors.service.client.direct import DirectClient
 
 _AMQP_PROPERTIES: Final = dict(amqp.Message.PROPERTIES)
 """The properties that an AMQP broker carries. Celery also passes any unknown option of `apply_async` as a property."""
 _HIGH_LEVEL: Final = 5
 """The lowest level that a quorum queue treats as a high priority."""
-_replies: Final[dict[str, deque[Any]]] = {}
+_replies: Final[dict[str, Iterator[Any]]] = {}
 """The replies to remote control commands, by queue. Each thread has its own queue, but may use several connections."""
 
 
@@ -97,11 +107,11 @@ def _priority_of(level: int | None, app: Any) -> Priority:
 
 
 class CeleryChannel(virtual.Channel):
-    """A channel that submits tasks and replies to remote control commands locally."""
+    """A channel that submits tasks, executes remote control commands, and measures and purges queues."""
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._service = service_at(SCHEME + (connection.client.hostname or ""))
+        self._service: Service = connection.service
 
     @cached_property
     def _app(self) -> Any:
@@ -120,7 +130,7 @@ class CeleryChannel(virtual.Channel):
         if exchange and (exchange == self._app.conf.event_exchange or exchange.startswith("reply.")):
             return  # These exchanges have no consumer.
         if exchange.endswith(".pidbox"):
-            self._reply(loads(body, kind, encoding, accept=[kind]))
+            self._execute(loads(body, kind, encoding, accept=[kind]), headers.get("expires"))
             return
         if "task" not in headers or "id" not in headers:
             raise ConfigError(f"{SCHEME} carries only Celery tasks, with task_protocol = 2")
@@ -143,21 +153,20 @@ class CeleryChannel(virtual.Channel):
         for queue in self._app.amqp.queues.values():
             if not is_broadcast(queue):
                 queue(self).declare()  # On RabbitMQ, a worker would have declared the bindings.
-        queues = sorted(map(str, self._lookup(exchange, routing_key)))
-        if not queues:
+        bound = sorted(map(str, self._lookup(exchange, routing_key)))
+        if not bound:
             raise ConfigError(
                 f"no queue is bound to the exchange {exchange!r} with the key {routing_key!r}; add one to task_queues "
                 "(Broadcast queues are not supported)"
             )
-        return queues
+        return bound
 
-    def _reply(self, command: Any) -> None:
-        replies = control.run(
-            connection_of(self._service), self._app, command["method"], command["arguments"], command["destination"]
-        )
+    def _execute(self, command: Any, deadline: float | None) -> None:
+        timeout_s = deadline - unix_time() if deadline else COMMAND_WAIT_S
+        replies = control.run(connection_of(self._service), self._app, command, timeout_s)
         if command.get("ticket"):
             queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
-            _replies[queue] = deque(self._reply_message(reply, command["ticket"]) for reply in replies)
+            _replies[queue] = (self._reply_message(reply, command["ticket"]) for reply in replies)
 
     def _reply_message(self, reply: object, ticket: str) -> Any:
         kind, encoding, body = dumps(reply, "json")
@@ -172,25 +181,72 @@ class CeleryChannel(virtual.Channel):
         super().basic_consume(queue, *args, **options)
 
     def _get(self, queue: str, timeout: float | None = None) -> Any:
-        if not _replies.get(queue):
-            raise TimeoutError  # All replies have arrived, so the caller does not need to wait.
-        return _replies[queue].popleft()
+        if not queue.endswith(".pidbox"):
+            raise ConfigError(f"tasks cannot be read from {SCHEME}; list them with `fogactors task list`")
+        reply = next(_replies.get(queue, iter(())), None)
+        if reply is None:
+            raise TimeoutError  # The command has already waited for its replies.
+        return reply
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **_: Any) -> Any:
+        declared = queues.DeclaredQueue(self._service, queue or random_hex(8))
+        if passive:  # The caller wants the current depth, or an error if it is unknown.
+            _depth = declared.message_count
+        return declared
+
+    def queue_delete(self, queue: str, *_: Any, **__: Any) -> None:
+        raise ConfigError(f"{SCHEME} cannot delete the queue {queue}; purge it instead")
 
     def _purge(self, queue: str) -> int:
-        logging.getLogger("fogactors.celery").warning(
-            "fogactors does not support purging the Celery queue %s; revoke its tasks instead", queue
-        )
-        return 0
+        return queues.purge(self._service, queue)
 
 
 class Transport(virtual.Transport):
-    """The `fogactors://` transport. After a connection error, Celery applies `task_publish_retry_policy`."""
+    """The `fogactors://` transport.
+
+    It never waits for an unavailable broker, because Celery retries according to `task_publish_retry_policy`. Tasks
+    are an exception: they share their worker's connection, and a publish waits for the worker to reconnect.
+    """
 
     Channel = CeleryChannel
     driver_type = "fogactors"
     driver_name = "fogactors"
-    connection_errors = (BusUnavailable, StoreUnavailable, QueueFull)
+    connection_errors = (BusUnavailable, StoreUnavailable, QueueFull, OperationalError)
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        # By default, kombu retries the first connection for several seconds, regardless of the caller's policy.
+        client.transport_options = {"max_retries": 0, **client.transport_options}
+        self.service = service_at(SCHEME + (client.hostname or ""))
+        self._bus: Bus | None = None
 
     @property
     def default_connection_params(self) -> dict[str, Any]:
         return {}  # The URL's host is the name of the service.
+
+    def establish_connection(self) -> Transport:
+        """Check that the broker accepts a connection, and connect the service. Raises `BusUnavailable`."""
+        if not self._uses_worker():
+            timeout_s = self.client.connect_timeout or CONNECT_TIMEOUT_S
+            # The service's connection is shared, and cannot report that its broker has just stopped responding.
+            call_unconnected(partial(probe_broker, self.service, timeout_s))
+            self._bus = call_directly(self.service, _connected_bus)
+        return self
+
+    def verify_connection(self, connection: Any) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return whether the service is connected. kombu calls this method before each publish."""
+        if self._bus is not None and self._bus.is_open:
+            return True
+        return self._uses_worker()
+
+    def _uses_worker(self) -> bool:
+        internals = connection_of(self.service).internals
+        return internals.is_relayed or internals.connection.pinned_loop is not None
+
+
+async def _connected_bus(client: DirectClient) -> Bus:
+    bus = client.session.bus
+    with anyio.move_on_after(CONNECT_TIMEOUT_S):
+        await bus.wait_open()
+        return bus
+    raise BusUnavailable(f"the broker is available, but the client has not reconnected in {CONNECT_TIMEOUT_S:g} s")

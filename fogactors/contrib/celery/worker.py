@@ -6,6 +6,7 @@ import logging
 import math
 import os
 import sys
+import time
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -15,21 +16,36 @@ import anyio
 import anyio.to_thread
 from celery import Celery, signals
 from celery.app.utils import find_app
-from celery.utils.nodenames import default_nodename
+from celery.utils.nodenames import NODENAME_DEFAULT, default_nodename, nodename
 from celery.utils.time import rate
+from kombu.utils import json
 from msgspec.structs import replace
 
-from fogactors.contrib.celery import beat
+from fogactors.contrib.celery.beat import add_periodic_tasks
+from fogactors.contrib.celery.inspection import OWN_TASKS, WorkerSummary
 from fogactors.contrib.celery.internals import forbid_waiting
-from fogactors.contrib.celery.message import SCHEME, TASK_OPTIONS, options_of, service_at, simplified, url_of
+from fogactors.contrib.celery.message import (
+    SCHEME,
+    TASK_OPTIONS,
+    is_broadcast,
+    options_of,
+    service_at,
+    simplified,
+    url_of,
+)
 from fogactors.contrib.celery.tracer import CeleryTask, report_abort
 from fogactors.errors import ConfigError
+from fogactors.roles.cluster.config import host_name
 from fogactors.runtime.config.container import available_cores
 from fogactors.runtime.config.load import env_name
 from fogactors.runtime.config.settings import Settings
 from fogactors.service.service import Service
+from fogactors.tasks.executor.drain import DRAINING
+from fogactors.tasks.executor.inspection import Inspection
+from fogactors.tasks.executor.pauses import PAUSED
 from fogactors.tasks.limit import Limit
 from fogactors.tasks.resources import Resource, Use
+from fogactors.tasks.routes import placement_of
 from fogactors.tasks.task import Aborted, TaskOptions
 from fogactors.tasks.times import SETTLE_MARGIN_S
 
@@ -52,6 +68,11 @@ def _find_app(target: str) -> Any:
     return app
 
 
+def _describe_queue(queue: Any) -> dict[str, Any]:
+    """Convert a queue to the JSON that Celery's `active_queues` returns."""
+    return json.loads(json.dumps(queue.as_dict(recurse=True)))
+
+
 class Worker:
     """A Celery application and its service. It is also the sender of the worker signals.
 
@@ -59,16 +80,26 @@ class Worker:
         target: The application, as given to `celery --app`.
         queues: The queues to consume. Defaults to those in `task_queues`.
         pool: `prefork` or `threads`. Defaults to `worker_pool`.
-        has_beat: Whether to run `beat_schedule`.
+        beat: Whether to run `beat_schedule`, or `None` if the user has not decided.
+        hostname: The name of the worker in Celery. Defaults to `celery@` followed by the name of the host.
 
     Attributes:
         app: The Celery application.
         pool_cls: `prefork` or `threads`. Celery's Django integration reads this attribute.
     """
 
-    def __init__(self, target: str, queues: Sequence[str] = (), pool: str | None = None, has_beat: bool = True) -> None:
+    def __init__(
+        self,
+        target: str,
+        queues: Sequence[str] = (),
+        pool: str | None = None,
+        beat: bool | None = None,
+        hostname: str = "",
+    ) -> None:
         self.target = target
-        self.hostname = default_nodename("")
+        self.beat = beat
+        self.hostname: str = default_nodename(hostname)
+        self._started_at = time.monotonic()
         self.app: Any = _find_app(target)
         self.app.set_current()
         self.app.set_default()
@@ -83,7 +114,6 @@ class Worker:
         uses_processes = self.app.conf.worker_pool in ("prefork", "processes")
         default_pool = "prefork" if uses_processes else "threads"
         self.pool_cls = pool or default_pool
-        self.has_beat = has_beat and not beat.uses_other_scheduler(self.app)
 
     def start(self) -> None:
         """Send the initialization signals, and define the tasks. The template process also calls this method."""
@@ -119,6 +149,8 @@ class Worker:
     def prepare(self, settings: Settings) -> Service:
         """Finish configuring the service in a worker process, and derive its default settings from Celery's."""
         service = self.service
+        if settings.node.name != host_name():
+            self.hostname = nodename(NODENAME_DEFAULT, settings.node.name)
         # The receivers of this signal may add queues.
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
         for definition in service.internals.registry.definitions():
@@ -129,18 +161,16 @@ class Worker:
         self._export_settings(settings)
 
         service.internals.registry.on_abort = self._report
+        service.internals.registry.summarize = partial(self._summarize, settings)
         service.resource(self.celery_worker)
         service.background(self.celery_signals)
-        if self.has_beat:
-            beat.declare(self)
+        add_periodic_tasks(self)
         return service
 
     def _export_settings(self, settings: Settings) -> None:
         """Set environment variables for the queues' labels, and for the settings that still have their defaults."""
         conf = self.app.conf
-        slots = conf.worker_concurrency or math.ceil(available_cores())
-        if conf.worker_pool == "solo":
-            slots = 1
+        slots = self._concurrency(settings)
         defaults = {"executor.concurrency": slots, "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER}
         if settings.source("executor.drain_s") == settings.source("shutdown.timeout_s") == "default":
             longest_s = settings.bus.max_time_limit_s
@@ -151,6 +181,35 @@ class Worker:
 
         labels = {*settings.node.labels, *map(simplified, self.app.amqp.queues.consume_from)}
         os.environ[env_name("node.labels")] = ",".join(labels)
+
+    def _concurrency(self, settings: Settings) -> int:
+        if settings.executor.concurrency:
+            return settings.executor.concurrency
+        if self.app.conf.worker_pool == "solo":
+            return 1
+        return self.app.conf.worker_concurrency or math.ceil(available_cores())
+
+    def _summarize(self, settings: Settings, inspection: Inspection) -> WorkerSummary:
+        return WorkerSummary(
+            service=self.service.name,
+            hostname=self.hostname,
+            pid=os.getpid(),
+            uptime_s=round(time.monotonic() - self._started_at),
+            pool=self.pool_cls,
+            concurrency=self._concurrency(settings),
+            queues=[_describe_queue(queue) for queue in self._active_queues(settings, inspection)],
+            registered=[name for name in self.app.tasks if not name.startswith("celery.")],
+            total={name: count for name, count in inspection.started.items() if not name.startswith(OWN_TASKS)},
+        )
+
+    def _active_queues(self, settings: Settings, inspection: Inspection) -> list[Any]:
+        if inspection.pause_reason in (PAUSED, DRAINING):
+            return []
+        tiers = tuple(tier.name for tier in settings.tiers)
+        placed = filter(None, (placement_of(queue, tiers) for queue in inspection.paused_queues))
+        paused = {placement.label for _, placement in placed}
+        queues = self.app.amqp.queues.consume_from.values()
+        return [queue for queue in queues if simplified(queue.name) not in paused and not is_broadcast(queue)]
 
     def celery_worker(self) -> Iterator[None]:
         """Send the startup and shutdown signals of a worker process."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +21,7 @@ REPORTED_KEYS: Final = 5
 """The maximum number of keys to report for each limit."""
 
 _BACKLOGS: Final = LuaScript("limits/backlogs")
+_STATES: Final = LuaScript("limits/states")
 
 
 class LimitState(Struct, frozen=True):
@@ -64,10 +66,7 @@ class WaitingTasks(ResultHooks):
 async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
     """Return the backlog of each limit that has waiting tasks or uses `keep_latest`, sorted by service and name."""
     now, fields, rows = await _BACKLOGS.run(store.transport, "read the backlogs of limits", durable=False)
-    limits: dict[str, LimitState] = {}
-    for name, text in zip(fields[::2], fields[1::2], strict=True):
-        with suppress(*BAD_VALUE):  # A corrupt limit must not hide the others.
-            limits[name.decode()] = json.decode(text, type=LimitState)
+    limits = _decode_limits(fields)
 
     keys: defaultdict[str, list[KeyBacklog]] = defaultdict(list)
     for key, text, oldest_s in rows:
@@ -98,6 +97,20 @@ async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
         if backlog.waiting or backlog.keep_latest:
             backlogs.append(backlog)
     return tuple(backlogs)
+
+
+async def count_waiting(store: Store, queues: Collection[str]) -> int:
+    """Return the number of tasks from the given broker queues that are waiting in fair queues."""
+    limits = _decode_limits(await _STATES.run(store.transport, "count the limited tasks", durable=False))
+    return sum(limit.queues.get(queue, 0) for limit in limits.values() for queue in queues)
+
+
+def _decode_limits(fields: list[bytes]) -> dict[str, LimitState]:
+    limits: dict[str, LimitState] = {}
+    for name, text in zip(fields[::2], fields[1::2], strict=True):
+        with suppress(*BAD_VALUE):  # A corrupt limit must not hide the others.
+            limits[name.decode()] = json.decode(text, type=LimitState)
+    return limits
 
 
 def _time_to_finish(limit: LimitState, key: KeyState, now: float) -> float | None:

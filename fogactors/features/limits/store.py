@@ -105,6 +105,7 @@ LIMIT_GRANTS: Final[RedisGrants] = {
     ),
     EXECUTORS: ("~fog:limit:statuses +pexpire +zremrangebyscore",),
     SUBMITTERS: (f"~{TASKS} +hget",),
+    ("task-submitter", "task-worker"): (f"~{LIMITS} +hgetall",),
     ("site-gateway",): (f"~{KEY_STATES} +hget",),
     ("operator",): (f"~{TASKS} +hscan",),
     ("dlq-reaper", "metrics-sink", "operator"): (f"~{LIMITS} ~{KEY_STATES} ~{SIZES} ~{LISTS} +hget +hgetall +zrange",),

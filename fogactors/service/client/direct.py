@@ -12,6 +12,7 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, PUBLISH_TIMEOUT_S, Message
+from fogactors.bus.commands import CommandClient
 from fogactors.edge.client import UplinkStatus, read_uplink
 from fogactors.errors import (
     BusUnavailable,
@@ -227,6 +228,13 @@ class DirectClient(Client):
         return self.actors
 
     # -- administration
+
+    @cached_property
+    def commands(self) -> CommandClient:
+        """The client for control commands. It is shared, because its reply queue lasts as long as the connection."""
+        commands = CommandClient(self.session.bus)
+        self.stack.push_async_callback(commands.close)
+        return commands
 
     def schedules(self) -> ScheduleClient:
         from fogactors.features.schedules.manage import ScheduleClient

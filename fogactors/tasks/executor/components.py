@@ -134,7 +134,7 @@ class Components:
         self.pauses = Pauses(context, state, setup.pause_state)
         self.holds = ResultHolds(setup.store, config, context.emit)
         self.loss = LossWatcher(setup.store, config.worker, context.emit, config.timings)
-        self.inspector = Inspector(context, state, self.settler.passed_on, system.clock)
+        self.inspector = Inspector(context, state, self.settler.passed_on, self.runner.started, system.clock)
         self.statuses = StatusWriter(self.inspector, setup.store, config.timings)
         self.stuck_threads = StuckThreads(state, config, context.emit)
         self._watchdog = Watchdog(context, state.sources, callbacks.stalled)

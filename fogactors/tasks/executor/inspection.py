@@ -36,25 +36,35 @@ class Inspection(Struct, frozen=True):
     Attributes:
         pause_reason: The reason why it accepts no tasks, such as `paused`, or `None` if it accepts them.
         running: Its longest-running tasks, by ID.
+        paused_queues: The queues that it would consume if an operator had not paused them.
+        started: The number of attempts that it has started, by task name.
     """
 
     worker: Text
     load: Load
     pause_reason: Text | None = field(name="refuses")
     running: dict[Text, HeldTaskStatus]
+    paused_queues: tuple[Text, ...] = ()
+    started: dict[Text, Count] = {}
 
 
 class Inspector:
     """The part of an executor that replies to requests about its load and its tasks."""
 
     def __init__(
-        self, executor: ExecutorContext, state: WorkerState[HeldTask], passed_on: PassedOn, clock: Callable[[], float]
+        self,
+        executor: ExecutorContext,
+        state: WorkerState[HeldTask],
+        passed_on: PassedOn,
+        started: Mapping[str, int],
+        clock: Callable[[], float],
     ) -> None:
         self._state = state
         self._config = executor.config
         self._tier = executor.config.tiers_in(executor.tiers)[-1].name
         self._store = executor.guarded
         self._passed_on = passed_on
+        self._started = started
         self._clock = clock
         self._cancelled: dict[str, HeldTaskStatus] = {}
 
@@ -89,7 +99,14 @@ class Inspector:
         oldest = [held for held in self._all_tasks() if _is_running(held)]
         oldest.sort(key=lambda held: held.started or now)
         running = {held.task.id: self._status(held) for held in oldest[:MAX_REPORTED_RUNNING]}
-        return Inspection(self._config.worker, self.load(), self._state.block_reason, running)
+        return Inspection(
+            worker=self._config.worker,
+            load=self.load(),
+            pause_reason=self._state.block_reason,
+            running=running,
+            paused_queues=tuple(source.queue for source in self._state.sources if source.is_paused),
+            started=dict(self._started),
+        )
 
     def status_of(self, task_id: str) -> HeldTaskStatus | None:
         """Return a task's status, or `None` if this executor does not have it. A running copy takes precedence."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
 
@@ -31,6 +32,9 @@ class Runner:
         attempt: Calls the task functions.
         quarantine: Receives the outcomes, and may prevent a task from starting.
         clock: Returns the time on the event loop's clock.
+
+    Attributes:
+        started: The number of attempts that have started, by task name.
     """
 
     def __init__(
@@ -51,6 +55,7 @@ class Runner:
         self._attempt = attempt
         self._quarantine = quarantine
         self._clock = clock
+        self.started = Counter[str]()
 
     def start(self, held: HeldTask) -> None:
         """Start an attempt."""
@@ -96,6 +101,7 @@ class Runner:
     async def _execute(self, held: HeldTask, slot: TaskSlot) -> Outcome:
         """Run one attempt until it finishes or is interrupted, and return its outcome."""
         held.started = self._config.now()
+        self.started[held.definition.name] += 1
         self._emit_started(held, held.started)
         if installed:
             queue = held.subscription.source.queue

@@ -130,6 +130,21 @@ def limited():
     return time.time()
 
 
+@task(rate_limit="0.04/h")
+def daily():
+    pass
+
+
+@task(fogactors={"tier": "medium"})
+def large():
+    pass
+
+
+@task(bind=True)
+def hostname(self):
+    return self.request.hostname
+
+
 @task(fogactors={"at_once": 1})
 def alone():
     began = time.time()

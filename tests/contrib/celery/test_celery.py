@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 from itertools import islice
 from types import ModuleType
 from typing import Any
@@ -11,18 +12,20 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery, _state
+from celery.beat import BeatLazyFunc, Scheduler, SchedulingError
 from celery.schedules import crontab, schedule
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
-from msgspec import json
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from fogactors import Service, Settings
 from fogactors.contrib.celery import beat
-from fogactors.contrib.celery.check import find_differences, find_problems
-from fogactors.contrib.celery.message import service_at
+from fogactors.contrib.celery.check import check_application
+from fogactors.contrib.celery.message import CeleryMessage, service_at
 from fogactors.contrib.celery.worker import Worker
 from fogactors.errors import ConfigError, TaskDefinitionError
+from fogactors.features.schedules.store import ScheduledTask
 from fogactors.features.schedules.timing import create_timing, due_times
 from fogactors.tasks.client.submitter import Submitter
 
@@ -54,10 +57,9 @@ def published(app, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     service.blocking.disconnect()
 
 
-def findings() -> dict[str, str]:
-    worker = Worker("celery_project")
+def findings(**options: Any) -> dict[str, str]:
     return {
-        each.key: each.level for each in (*find_problems(worker, Settings()), *find_differences(worker, Settings()))
+        finding.key: finding.level for finding in check_application(Worker("celery_project", **options), Settings())
     }
 
 
@@ -65,6 +67,28 @@ def define(app, **options):
     def work(): ...
 
     return app.task(name="work", shared=False, **options)(work)
+
+
+def beat_service(app, **options: Any) -> Service:
+    """Return the service of a separate worker, which has only the task that publishes entries."""
+    worker = Worker("celery_project", **options)
+    worker.service = Service("worker")
+    beat.add_periodic_tasks(worker)
+    return worker.service
+
+
+def scheduled_run(app, entry: dict[str, Any]) -> ScheduledTask:
+    """Return the task that a worker with `--beat` would submit for an entry named `tick`."""
+    app.conf.beat_schedule = {"tick": entry}
+    [definition] = beat_service(app, beat=True).schedules.declared().values()
+    return definition.task
+
+
+def publish_run(service: Service, name: str, args: Raw) -> None:
+    task = service.internals.registry.get(name)
+    assert task.mismatch(args) is None
+    _, named = task.decode_args(args)
+    task(**named)
 
 
 def test_check_accepts_the_settings_that_still_apply(app):
@@ -137,14 +161,76 @@ def test_check_reports_a_custom_schedule(app):
     class Custom(schedule): ...
 
     app.conf.beat_schedule = {"odd": {"task": "work", "schedule": Custom(5)}}
-    assert "beat_schedule 'odd'" in findings()
+    assert "beat_schedule 'odd'" in findings(beat=True)
 
 
 def test_check_reports_a_time_zone_without_a_name(app):
     app.conf.update(
         timezone=timezone(timedelta(hours=9)), beat_schedule={"noon": {"task": "a", "schedule": crontab(0, 12)}}
     )
-    assert "beat_schedule 'noon'" in findings()
+    assert "beat_schedule 'noon'" in findings(beat=True)
+
+
+@pytest.mark.parametrize(("beat", "advice"), [(None, "pass --beat, or pass --no-beat"), (True, "stop `celery beat`")])
+def test_check_explains_who_runs_the_schedule(app, beat, advice):
+    app.conf.beat_schedule = {"tick": {"task": "work", "schedule": 5}}
+    [finding] = check_application(Worker("celery_project", beat=beat), Settings())
+    assert advice in finding.text
+
+
+def test_no_beat_silences_the_warnings_about_schedules(app):
+    app.conf.beat_schedule = {"tick": {"task": "work", "schedule": 5}}
+    app.conf.beat_scheduler = "redbeat.RedBeatScheduler"
+    assert findings(beat=False) == {}
+
+
+def test_beat_rejects_a_custom_scheduler(app):
+    app.conf.beat_scheduler = "redbeat.RedBeatScheduler"
+    assert findings(beat=True) == {"beat_scheduler": "error"}
+
+
+@pytest.mark.parametrize(("beat", "expected"), [(None, 0), (False, 0), (True, 1)])
+def test_only_beat_declares_schedules(app, beat, expected):
+    app.conf.beat_schedule = {"tick": {"task": "work", "schedule": 5}}
+    assert len(beat_service(app, beat=beat).schedules.declared()) == expected
+
+
+def test_worker_publishes_an_entry_that_it_lacks(app, published):
+    entry = {"task": "work", "schedule": crontab(0, 4), "args": (Decimal("1.5"),), "options": {"queue": "mail"}}
+    run = scheduled_run(app, entry)
+    app.conf.beat_schedule = {}
+    publish_run(beat_service(app), run.name, run.args)
+    [task] = published
+    assert (task.name, task.tier, json.decode(task.args)["args"]) == ("work", "light@mail", "[Decimal('1.5')]")
+
+
+@pytest.mark.parametrize("argument", [BeatLazyFunc(lambda: 7), "x" * 20_000])
+def test_entry_that_cannot_be_sent_waits_for_a_worker_that_has_it(app, published, argument):
+    run = scheduled_run(app, {"task": "work", "schedule": 5, "args": [argument]})
+    publish_run(beat_service(app), run.name, run.args)
+    assert [task.name for task in published] == ["work"]
+
+    app.conf.beat_schedule = {}
+    assert "no entry named 'tick'" in beat_service(app).internals.registry.get(run.name).mismatch(run.args)
+
+
+def test_entry_that_cannot_be_published_fails_its_run(app, published):
+    run = scheduled_run(app, {"task": "work", "schedule": 5, "options": {"exchange": "none", "routing_key": "none"}})
+    with pytest.raises(SchedulingError, match="no queue is bound"):
+        publish_run(beat_service(app), run.name, run.args)
+
+
+def test_integrations_can_add_headers_to_an_entry(app, published, monkeypatch: pytest.MonkeyPatch):
+    apply_entry = Scheduler.apply_entry
+
+    def monitor(scheduler, entry):
+        entry.options["headers"] = {"monitor": f"{entry.name} at {min(entry.schedule.hour)}"}
+        apply_entry(scheduler, entry)
+
+    monkeypatch.setattr(Scheduler, "apply_entry", monitor)
+    run = scheduled_run(app, {"task": "work", "schedule": crontab(0, 4)})
+    publish_run(beat_service(app), run.name, run.args)
+    assert CeleryMessage.decode(published[0].args).headers["monitor"] == "tick at 4"
 
 
 def test_unknown_fogactors_option_is_rejected(app):

@@ -431,8 +431,24 @@ def test_worker_sends_lifecycle_signals_and_waits_for_its_task(idle: Shop):
 
 def test_beat_schedule_runs_without_a_beat_process(idle: Shop):
     entry = {"task": "note", "schedule": 1, "args": ["ticks"], "kwargs": {"line": "tick"}}
-    idle.worker(config={"beat_schedule": {"every second": entry}})
+    idle.worker("--beat", config={"beat_schedule": {"every second": entry}})
     until(lambda: idle.lines("ticks")[:2] == ["tick", "tick"])
+
+
+def test_worker_without_an_entry_runs_it_while_its_owner_is_busy(idle: Shop):
+    entry = {"task": "note", "schedule": 1, "args": ["ticks"], "options": {"queue": "other"}}
+    idle.worker("--beat", "--concurrency", "1", config={"beat_schedule": {"every second": entry}})
+    _, name = idle.hold()
+    idle.worker("-Q", "other")
+    ticks = len(idle.lines("ticks"))
+    until(lambda: len(idle.lines("ticks")) > ticks + 5)
+    idle.touch(name)
+
+
+def test_worker_prints_the_findings_of_check(idle: Shop):
+    worker = idle.worker(config={"worker_send_task_events": True, "beat_schedule": {"a": {"task": "a", "schedule": 1}}})
+    assert "warning: worker_send_task_events" in worker.err
+    assert "pass --beat" in worker.err
 
 
 def test_celery_beat_publishes_to_this_broker(idle: Shop):
