@@ -308,6 +308,8 @@ class TaskDef(Generic[P, R]):
     """The limit defined by the `at_once`, `rate`, `per`, `keep_latest` and `limit` options, if any."""
     soft_time_limit: float | None = None
     """The number of seconds after which `SoftTimeLimitExceeded` is raised in the task, if any."""
+    cancel_grace_s = 3.0
+    """The number of seconds that a cancelled task has to clean up before its child process is killed."""
     at_most_once = False
     """If true, an interrupted attempt fails permanently. This applies only to messages that have a `submission`."""
     contexts: Mapping[str, type[AttemptContext]] = {}
@@ -834,11 +836,15 @@ class SyncTaskDef(TaskDef[P, R]):
 
 
 class Aborted(Struct, frozen=True):
-    """A task that was cancelled, or that failed outside its function. `error` is `None` if it was cancelled."""
+    """A task that was cancelled, or that failed outside its function.
+
+    `error` is `None` if the task was cancelled. If it was running, `signal` is the signal that was requested.
+    """
 
     task: TaskMessage
     has_started: bool
     error: ErrorInfo | None
+    signal: int | None = None
 
 
 class Registry:

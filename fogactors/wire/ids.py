@@ -102,6 +102,14 @@ def check_custom(task_id: object) -> None:
         )
 
 
+def signal_request(revocation: str, number: int) -> str:
+    """Return the ID whose cancellation selects the signal for stopping the tasks that have `revocation`.
+
+    The request is stored and delivered like any cancellation. Cancel it before the task. Version 0.3 ignores it.
+    """
+    return f"{number}.{revocation}"
+
+
 def scoped(task_id: str, site: str) -> str:
     """Return the ID that a site's task, flow or step has at the center. No other client can create that ID."""
     start, flow, rest = task_id.partition(FLOW)

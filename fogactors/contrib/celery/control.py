@@ -13,8 +13,10 @@ from celery.backends.base import DisabledBackend
 
 from fogactors.contrib.celery.inspection import WorkerQuery
 from fogactors.contrib.celery.message import call, revocation_of, stamp_revocations, task_id_of
+from fogactors.contrib.celery.termination import signal_number
 from fogactors.errors import ConfigError
 from fogactors.service.service import Service
+from fogactors.wire.ids import signal_request
 
 STATUS_S: Final = 0.3
 """The time in seconds after which a task that has no status is assumed not to be running."""
@@ -55,7 +57,8 @@ def _revoke_by_id(service: Service, app: Any, arguments: Any) -> list[Any]:
     ids = arguments["task_id"]
     if not isinstance(ids, list):
         ids = [ids]
-    running = call(service, lambda _: _revoke(service, ids, bool(arguments.get("terminate"))))
+    number = signal_number(arguments.get("signal")) if arguments.get("terminate") else None
+    running = call(service, lambda _: _revoke(service, ids, number))
 
     # A worker also marks the task on delivery, but that may be much later.
     if not isinstance(app.backend, DisabledBackend):
@@ -72,8 +75,8 @@ def _revoke_by_stamps(service: Service, arguments: Any) -> list[Any]:
     return [{"fogactors": {"ok": f"headers {arguments['headers']} flagged as revoked, but not terminated"}}]
 
 
-async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]:
-    """Revoke tasks, and stop them if `terminate` is true. Return the IDs of the tasks that were running."""
+async def _revoke(service: Service, ids: list[str], number: int | None) -> set[str]:
+    """Revoke tasks, and stop them with the signal `number`, if any. Return the IDs of the tasks that were running."""
     running: set[str] = set()
 
     async def revoke(celery_id: str) -> None:
@@ -82,7 +85,8 @@ async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]
             status = await service.internals.where(task_id_of(celery_id))
             if status.state == "running":
                 running.add(celery_id)
-        if terminate:
+        if number is not None:
+            await service.internals.cancel(signal_request(revocation_of(celery_id), number))
             await service.internals.cancel(task_id_of(celery_id))
 
     await asyncio.gather(*map(revoke, ids))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
@@ -16,6 +16,7 @@ from msgspec import Raw
 
 from fogactors.contrib.celery.internals import create_tracer
 from fogactors.contrib.celery.message import LEGACY_TIME_LIMIT_S, SIGNATURE, CeleryMessage, Run, current_run, encodable
+from fogactors.contrib.celery.termination import GRACE_S, discarding_outcome, exit_if_terminated
 from fogactors.contrib.celery.transport import submit
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo
@@ -29,11 +30,11 @@ from fogactors.wire.messages import TaskMessage
 if TYPE_CHECKING:
     from fogactors.contrib.celery.worker import Worker
 
-_SIGKILL: Final = 9
-
 
 class CeleryTask(SyncTaskDef[..., str]):
     """The definition of a Celery task. Its result is Celery's representation of the return value."""
+
+    cancel_grace_s = GRACE_S
 
     def __init__(self, worker: Worker, task: Any, mode: Mode, settings: TaskOptions, uses: dict[str, Use]) -> None:
         function = Function(SIGNATURE.fn, f"task {task.name}", TaskDefinitionError)
@@ -65,6 +66,8 @@ class CeleryTask(SyncTaskDef[..., str]):
 
     @cached_property
     def _trace(self) -> Callable[..., tuple[Any, Any]]:
+        if self.mode == "process":
+            self._task.run = discarding_outcome(self._task.run)
         return create_tracer(self._worker.app, self._task, self._worker.hostname)
 
     def _run(self, message: CeleryMessage, run: Run, **_resources: object) -> str:
@@ -91,6 +94,7 @@ class CeleryTask(SyncTaskDef[..., str]):
                 message.properties["delivery_info"]["redelivered"] = True
                 submit(worker.service, worker.app, message, run.about.submission or "")
         except BaseException as error:  # The tracer does not record errors such as `SystemExit`.
+            exit_if_terminated()  # The worker reports the task as revoked.
             _fail(task, Context(request), exceptions.WorkerLostError(f"the task raised {error!r}"))
             raise
         finally:
@@ -152,7 +156,7 @@ def report_abort(worker: Worker, aborted: Aborted) -> None:
             request["id"], exceptions.NotRegistered(aborted.task.name), None, Context(request)
         )
     elif error is None:
-        _revoke(task, Context(request), "terminated" if aborted.has_started else "revoked")
+        _revoke(task, Context(request), "terminated" if aborted.has_started else "revoked", aborted.signal)
     elif error.type == "TimeLimitExceeded":
         limit_s = worker.service.internals.registry.get(task.name).time_limit_of(aborted.task)
         _fail(task, Context(request), exceptions.TimeLimitExceeded(limit_s))
@@ -160,10 +164,9 @@ def report_abort(worker: Worker, aborted: Aborted) -> None:
         _fail(task, Context(request), exceptions.WorkerLostError(error.message))
 
 
-def _revoke(task: Any, request: Any, reason: str) -> None:
+def _revoke(task: Any, request: Any, reason: str, signum: int | None = None) -> None:
     task.backend.mark_as_revoked(request.id, reason, request, store_result=_stores_errors(task))
     is_terminated = reason == "terminated"
-    signum = _SIGKILL if is_terminated else None
     signals.task_revoked.send(
         sender=task, request=request, signum=signum, terminated=is_terminated, expired=reason == "expired"
     )

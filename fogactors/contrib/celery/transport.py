@@ -34,6 +34,7 @@ from fogactors.contrib.celery.message import (
     task_id_of,
     url_of,
 )
+from fogactors.contrib.celery.termination import exit_if_terminated
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, StoreUnavailable
 from fogactors.service.link import probe_broker
 from fogactors.service.service import Service
@@ -81,6 +82,7 @@ def submit(service: Service, app: Any, message: CeleryMessage, submission: str) 
     if run is not None and (run.about.id != task_id or run.next is not None):
         run = None
     if run is not None:  # The task is resubmitting its own ID, so this is its next attempt.
+        exit_if_terminated()
         attempt = run.about.attempt + 1
         fields |= {"submission": run.about.submission, "generation": run.about.generation}
         fields |= {"attempt": attempt, "max_attempts": attempt}

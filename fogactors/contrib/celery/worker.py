@@ -33,6 +33,7 @@ from fogactors.contrib.celery.message import (
     simplified,
     url_of,
 )
+from fogactors.contrib.celery.termination import handle_soft_limit_signal
 from fogactors.contrib.celery.tracer import CeleryTask, report_abort
 from fogactors.errors import ConfigError
 from fogactors.roles.cluster.config import host_name
@@ -230,6 +231,7 @@ class Worker:
     def celery_child(self) -> Iterator[None]:
         """Send the startup and shutdown signals of a child process."""
         forbid_waiting()
+        handle_soft_limit_signal()
         self._set_up_logging()
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=None)

@@ -114,7 +114,7 @@ class ForkServer:
         if not hasattr(os, "fork"):
             raise ConfigError("workers require Linux or macOS; on Windows, use WSL")
         if descriptor := os.environ.pop(_SERVER, ""):  # `_start_again` has started this command.
-            main(forkserver.serve(socket.socket(fileno=int(descriptor))))
+            main(forkserver.serve(socket.socket(fileno=int(descriptor))).channel)
         self._start_options: dict[str, Any] = {"env": dict(os.environ), "cwd": Path.cwd(), "start_new_session": True}
         ours, theirs = socket.socketpair()
         sys.stdout.flush()
@@ -122,7 +122,7 @@ class ForkServer:
         if pid == 0:
             ours.close()
             os.setsid()  # The server must survive a signal to the parent's process group, in order to clean up.
-            main(forkserver.serve(theirs))
+            main(forkserver.serve(theirs).channel)
         theirs.close()
         self._pid = pid
         self._pipe = Pipe(ours)

@@ -43,6 +43,7 @@ class HeldTask(Entry, kw_only=True):
         job: The asyncio task that runs the function, while it is running.
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.
+        stop_signal: The signal with which the attempt was cancelled, if it was running.
         interceptor: The attempt's middleware, if there is any.
         output: What the attempt has printed and logged, if anything.
         result: The result of a successful attempt, once it has been sent to the store.
@@ -66,6 +67,7 @@ class HeldTask(Entry, kw_only=True):
     job: Job | None = None
     started: datetime | None = None
     finished: datetime | None = None
+    stop_signal: int | None = None
     interceptor: Interceptor | None = None
     output: Tail | None = None
     result: TaskResult | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
@@ -14,13 +15,15 @@ from fogactors.tasks.executor.admission import waited_s
 from fogactors.tasks.executor.attempt import Attempt, intercept_task
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
-from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, Succeeded
+from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, Outcome, Succeeded
 from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.state import WorkerState
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.payloads.private import current_directory
 from fogactors.tasks.slot import TaskSlot, current
 from fogactors.wire.calls import error_info
+from fogactors.wire.ids import signal_request
+from fogactors.wire.messages import TaskMessage
 
 
 class Runner:
@@ -51,6 +54,7 @@ class Runner:
         self._jobs = executor.jobs
         self._emit = executor.emit
         self._changed = executor.changed
+        self._is_cancelled = executor.is_cancelled
         self._state = state
         self._attempt = attempt
         self._quarantine = quarantine
@@ -62,10 +66,22 @@ class Runner:
         held.job = self._jobs.start(self._run(held), f"task {held.task.name} {held.task.id}")
 
     def interrupt(self, held: HeldTask) -> None:
-        """Cancel an attempt whose `outcome` has been set."""
+        """Cancel an attempt whose `outcome` has been set. A cancelled task in a child process may clean up first."""
         # A job that has not started yet sees the outcome and skips the function.
-        if held.job is not None and held.started is not None:
-            self._attempt.limits.cancel(held.job)
+        if held.job is None or held.started is None:
+            return
+        if isinstance(held.outcome, Cancelled):
+            held.stop_signal = self._requested_signal(held.task)
+            if self._attempt.pool.interrupt(held.job, held.stop_signal, held.definition.cancel_grace_s):
+                return
+        self._attempt.limits.cancel(held.job)
+
+    def _requested_signal(self, task: TaskMessage) -> int:
+        for revocation in task.revocations:
+            for number in signal.valid_signals():
+                if self._is_cancelled(signal_request(revocation, int(number))):
+                    return number
+        return signal.SIGTERM
 
     def resume(self, held: HeldTask) -> None:
         """Let a suspended function continue."""

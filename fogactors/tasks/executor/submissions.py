@@ -121,7 +121,7 @@ class Submissions(ExecutorHooks):
             self._reported.add(held)
             has_started = held.started is not None
             if isinstance(outcome, Cancelled):
-                await self._report(Aborted(held.task, has_started, None))
+                await self._report(Aborted(held.task, has_started, None, held.stop_signal))
             elif outcome.reason != "failed":
                 await self._report(Aborted(held.task, has_started, outcome.error))
 

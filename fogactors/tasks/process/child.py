@@ -61,6 +61,7 @@ from fogactors.tasks.process.frames import (
     RunTask,
     encode,
 )
+from fogactors.tasks.process.interrupts import ignore_signal, interrupts
 from fogactors.tasks.process.native_threads import native_threads
 from fogactors.tasks.process.setup import fork_safe
 from fogactors.tasks.process.soft_limit import soft_time_limit
@@ -74,7 +75,6 @@ from fogactors.wire.calls import error_info, release_locals
 
 if TYPE_CHECKING:
     import io
-    from types import FrameType
 
 _DEFAULT_POLICY: Final = RetryPolicy()
 _STDERR: Final = 2
@@ -86,7 +86,7 @@ def main() -> None:
     """Import the application and fork. Each child runs tasks until the worker closes its channel."""
     # systemd and Heroku signal every process. The worker stops them.
     for number in _stop_signals():
-        signal.signal(number, _ignore)  # The task's subprocesses reset a handler, but would inherit `SIG_IGN`.
+        signal.signal(number, ignore_signal)
     requests = _take_socket()
     channel.open(requests.fileno())
     setup = channel.receive()
@@ -97,13 +97,15 @@ def main() -> None:
 
     # Only the template may clean up what the imports created, such as a temporary directory.
     finalizers: list[Any] = [value for value in gc.get_objects() if weakref.finalize in type(value).__mro__]
-    descriptor = forkserver.serve(requests).detach()
+    sockets = forkserver.serve(requests)
 
     # Only the forked children reach this point.
     for finalizer in finalizers:
         finalizer.atexit = False
+    descriptor = sockets.channel.detach()
     _set_up_child(descriptor)
     channel.open(descriptor)
+    interrupts.listen(sockets.control)
     _serve_commands()
 
 
@@ -220,15 +222,11 @@ def _set_up_child(descriptor: int) -> None:
     def detach() -> None:
         """Make a process that a task forks respond to `terminate()`, and keep it from holding the channel open."""
         os.dup2(0, descriptor, inheritable=False)
-        if signal.getsignal(signal.SIGTERM) is _ignore:
+        if signal.getsignal(signal.SIGTERM) is ignore_signal:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         unblock()
 
     os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=detach)
-
-
-def _ignore(_signal: int, _frame: FrameType | None) -> None:
-    pass
 
 
 # -- Running tasks
@@ -346,7 +344,7 @@ def _encode_result(definition: TaskDef[..., Any], returned: object) -> bytes:
 
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    with soft_time_limit(definition.soft_time_limit), AwaitCheck():
+    with interrupts.allowed(), soft_time_limit(definition.soft_time_limit), AwaitCheck():
         returned = definition.fn(*args, **kwargs)
         if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
             import asyncio

@@ -16,7 +16,7 @@ from typing import Final
 import anyio
 
 from fogactors.errors import ChildCrashed
-from fogactors.tasks.process.forkserver import DUMP_SIGNAL, NUMBER, SOCKETS_PER_CHILD, ProcessGroup
+from fogactors.tasks.process.forkserver import DUMP_SIGNAL, INTERRUPT_SIGNAL, NUMBER, SOCKETS_PER_CHILD, ProcessGroup
 from fogactors.tasks.process.frames import HEADER
 from fogactors.util.stacks import dumped_stacks
 
@@ -133,12 +133,12 @@ class ForkedProcess:
         returncode: The exit code or the negated signal number, or `None` until `wait` has returned.
     """
 
-    def __init__(self, pid: int, lifeline: Pipe, channel: Pipe, dumps: Pipe) -> None:
+    def __init__(self, pid: int, lifeline: Pipe, channel: Pipe, control: Pipe) -> None:
         self.pid = pid
         self.channel = channel
         self.returncode: int | None = None
         self._lifeline = lifeline
-        self._dumps = dumps
+        self._control = control
         self._group = ProcessGroup(pid)
         self._waiting = asyncio.Lock()
         self._dumping = asyncio.Lock()
@@ -156,7 +156,7 @@ class ForkedProcess:
                 theirs.enter_context(far)
                 pipes.append(pipe)
                 descriptors.append(far.fileno())
-            lifeline, channel, dumps = pipes
+            lifeline, channel, control = pipes
 
             with suppress(ConnectionError):  # The lifeline is then closed too.
                 socket.send_fds(server.socket, [b"f"], descriptors)
@@ -165,7 +165,7 @@ class ForkedProcess:
             if pid < 0:  # The server has sent the negated error number.
                 raise OSError(-pid, os.strerror(-pid))
             ours.pop_all()
-        return cls(pid, lifeline, channel, dumps)
+        return cls(pid, lifeline, channel, control)
 
     async def wait(self) -> int:
         """Wait for the process to exit, and return `returncode`."""
@@ -183,6 +183,11 @@ class ForkedProcess:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
+    def interrupt(self, number: int) -> None:
+        """Ask the process to deliver a signal to its task. See `interrupts.py`."""
+        self._control.send_nowait(bytes([number]))
+        self.send_signal(INTERRUPT_SIGNAL)
+
     async def kill(self) -> None:
         """Kill the process and its subprocesses if they are still running, and close the sockets."""
         self._group.kill()
@@ -190,12 +195,12 @@ class ForkedProcess:
             with anyio.move_on_after(REAP_S, shield=True):
                 await self.wait()
         finally:
-            for pipe in (self._lifeline, self.channel, self._dumps):
+            for pipe in (self._lifeline, self.channel, self._control):
                 pipe.close()
 
     def close(self) -> None:
         """Close the sockets from outside an event loop. The server then kills the process."""
-        for pipe in (self._lifeline, self.channel, self._dumps):
+        for pipe in (self._lifeline, self.channel, self._control):
             pipe.socket.close()
 
     async def stacks(self) -> list[str]:
@@ -207,7 +212,7 @@ class ForkedProcess:
                 while True:
                     timeout_s = DUMP_GAP_S if dump else DUMP_S
                     with anyio.fail_after(timeout_s):
-                        dump += await self._dumps.read()
+                        dump += await self._control.read()
         return dumped_stacks(dump.decode(errors="replace"))
 
     def describe_exit(self) -> str:

@@ -12,7 +12,8 @@ A request is one byte with three sockets attached:
 * The *lifeline* stays in the server, which sends the child's PID and later its exit code. The client may send a
   deadline. The server kills the child when the deadline passes or the lifeline is closed.
 * The *channel* connects the child to the client.
-* The child writes its stacks to the third socket when it receives `DUMP_SIGNAL`.
+* The *control* socket accompanies signals. The child writes its stacks to it when it receives `DUMP_SIGNAL`, and may
+  read a request from it when it receives `INTERRUPT_SIGNAL`.
 
 `forked.py` is the client.
 """
@@ -31,7 +32,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import psutil
 
@@ -39,8 +40,10 @@ NUMBER: Final = struct.Struct("d")
 """The format of every value on a lifeline. A deadline is a `time.monotonic()` value, which all processes share."""
 DUMP_SIGNAL: Final = getattr(signal, "SIGVTALRM", 0)
 """A signal that applications do not use, unlike SIGUSR1 and SIGUSR2."""
+INTERRUPT_SIGNAL: Final = getattr(signal, "SIGURG", 0)
+"""Another signal that applications do not use. A process that has no handler for it ignores it."""
 SOCKETS_PER_CHILD: Final = 3
-"""The number of sockets in a request: the lifeline, the channel and the socket for stack dumps."""
+"""The number of sockets in a request: the lifeline, the channel and the control socket."""
 POLL_S: Final = 1.0
 """The interval between checks for the client's exit, in case a process that it forked keeps its sockets open."""
 
@@ -81,8 +84,15 @@ class _Child:
     deadline: float = inf
 
 
-def serve(requests: socket.socket) -> socket.socket:
-    """Fork a child for each request. Each child returns its channel. The server exits when its client does."""
+class ChildSockets(NamedTuple):
+    """The sockets that connect a child to the client."""
+
+    channel: socket.socket
+    control: socket.socket
+
+
+def serve(requests: socket.socket) -> ChildSockets:
+    """Fork a child for each request. Each child returns its sockets. The server exits when its client does."""
     return _Server(requests).run()
 
 
@@ -104,7 +114,7 @@ class _Server:
         for number in numbers:
             signal.signal(number, lambda _number, _frame: None)
 
-    def run(self) -> socket.socket:
+    def run(self) -> ChildSockets:
         gc.freeze()  # A collection in a child would write to the shared objects, and so copy their memory.
         while True:
             if os.getppid() != self._client:
@@ -115,9 +125,9 @@ class _Server:
                 if key.fileobj is self._wakeup:
                     self._wakeup.recv(_WAKEUP_BYTES)
                 elif key.fileobj is self._requests:
-                    channel = self._fork()
-                    if channel is not None:
-                        return channel
+                    sockets = self._fork()
+                    if sockets is not None:
+                        return sockets
                 else:
                     self._read_deadline(key.data)
             self._kill_overdue(now)  # The lifelines were read first, in case a deadline has been extended.
@@ -129,24 +139,24 @@ class _Server:
                 child.deadline = inf
                 child.group.kill()
 
-    def _fork(self) -> socket.socket | None:
-        """Handle one request. Return the channel in the new child, and `None` in the server."""
+    def _fork(self) -> ChildSockets | None:
+        """Handle one request. Return the sockets in the new child, and `None` in the server."""
         descriptors: list[int] = []
         with suppress(ConnectionError):
             _, descriptors, _, _ = socket.recv_fds(self._requests, 1, SOCKETS_PER_CHILD)
         if len(descriptors) < SOCKETS_PER_CHILD:
             self._exit()
-        lifeline, channel, dumps = (socket.socket(fileno=descriptor) for descriptor in descriptors)
+        lifeline, channel, control = (socket.socket(fileno=descriptor) for descriptor in descriptors)
 
         sys.stdout.flush()  # Each child would otherwise print the buffered output again.
         pid = _try_fork()
         if pid == 0:
             lifeline.close()
-            self._become_child(channel, dumps)
-            return channel
+            self._become_child(channel, control)
+            return ChildSockets(channel, control)
 
         channel.close()
-        dumps.close()
+        control.close()
         _send(lifeline, pid)
         if pid < 0:
             lifeline.close()
@@ -156,7 +166,7 @@ class _Server:
             self._selector.register(lifeline, selectors.EVENT_READ, child)
         return None
 
-    def _become_child(self, channel: socket.socket, dumps: socket.socket) -> None:
+    def _become_child(self, channel: socket.socket, control: socket.socket) -> None:
         os.setsid()  # Ctrl-C must reach only the client, which stops its children in an orderly way.
         if sys.platform == "linux":
             import ctypes
@@ -174,9 +184,9 @@ class _Server:
             sibling.lifeline.close()
 
         channel.set_inheritable(False)
-        dumps.set_inheritable(False)
+        control.set_inheritable(False)
         channel.setblocking(True)
-        faulthandler.register(DUMP_SIGNAL, dumps.detach())
+        faulthandler.register(DUMP_SIGNAL, control)  # This also keeps the socket open.
 
     def _read_deadline(self, child: _Child) -> None:
         data = b""

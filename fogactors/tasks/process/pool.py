@@ -7,7 +7,9 @@ limits and cancellation.
 
 from __future__ import annotations
 
+import asyncio
 import os
+import signal
 import socket
 from contextlib import contextmanager, suppress
 from math import inf
@@ -23,6 +25,7 @@ from fogactors.errors import (
     MemoryLimitExceeded,
     SoftTimeLimitExceeded,
     StartFailed,
+    TaskCancelled,
     TaskError,
     TimeLimitExceeded,
 )
@@ -92,6 +95,7 @@ class _Child:
         self.jobs = 0
         self.threads = 1
         self.is_reusable = True
+        self.is_interrupted = False
         self.fresh_mb = 0.0
         """The process's memory usage in MiB after startup and imports."""
         self.idle_mb = 0.0
@@ -241,6 +245,8 @@ class ProcessPool:
         self._children: set[_Child] = set()
         # Reuse the most recently used child first. Its caches are warm, and the other children can stay swapped out.
         self._idle: list[_Child] = []
+        self._running: dict[asyncio.Task[object] | None, tuple[_Child, CancelScope]] = {}
+        """For each caller of `run` whose task has started, the child and the scope that stops waiting for its reply."""
         self._imported: set[str] = set()
         """The modules that any child has imported successfully."""
         self._leaking: set[str] = set()
@@ -286,6 +292,30 @@ class ProcessPool:
                 return await child.stack()
         return ""
 
+    def interrupt(self, caller: asyncio.Task[object], number: int, grace_s: float) -> bool:
+        """Deliver a signal to a running task, and kill its process when it finishes or after `grace_s` seconds.
+
+        The task can still send requests while it cleans up. The call to `run` then raises `TaskCancelled`.
+
+        Args:
+            caller: The asyncio task that is awaiting `run`.
+            number: The signal. The task gets `SystemExit` unless it has a handler for this signal.
+            grace_s: The time that the task has to clean up, in seconds.
+
+        Returns:
+            Whether the task was interrupted. If it is not running, cancel the caller instead.
+        """
+        if caller not in self._running:
+            return False
+        child, scope = self._running[caller]
+        child.is_interrupted = True
+        if number == signal.SIGKILL:
+            scope.cancel()
+        else:
+            child.process.interrupt(number)
+            scope.deadline = loop_time() + grace_s
+        return True
+
     async def run(
         self,
         module: str,
@@ -322,6 +352,7 @@ class ProcessPool:
             ChildCrashed: The process exited unexpectedly.
             StartFailed: A process or resource could not be started, or memory that earlier runs retained caused the
                 task to exceed its limit. The task is not at fault.
+            TaskCancelled: The task was stopped by `interrupt`.
             TaskError: The pool is closed.
         """
         steps = current_steps.get()
@@ -479,13 +510,12 @@ class ProcessPool:
         has_large_cache = not is_first and child.lacks_memory(memory_mb, child.resource_mb, ())
         scope = CancelScope()  # If another task blocks the event loop, the reply may be waiting at the deadline.
         timer = start_timeout(loop_time() + (timeout or MAX_DELAY_S), scope.cancel)
+        caller = asyncio.current_task()
+        self._running[caller] = (child, scope)
+        reply = None
         try:
             with scope:
                 reply = await child.ask(job, _watch(child, job, memory_mb), relay)
-                outcome = cast("Outcome | ResourceFailed", reply)
-                if is_first and not isinstance(outcome, ResourceFailed):
-                    child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
-                return outcome
         except MemoryLimitExceeded as error:
             if not has_large_cache:
                 raise
@@ -496,10 +526,17 @@ class ProcessPool:
             ) from error
         finally:
             timer.cancel()
+            del self._running[caller]
 
-        exceeded = TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
-        exceeded.stack = await child.stack()
-        raise exceeded
+        if child.is_interrupted:  # The process is never reused, so a late signal cannot reach another task.
+            raise TaskCancelled(f"task {job.name} was cancelled")
+        if reply is None:
+            exceeded = TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
+            exceeded.stack = await child.stack()
+            raise exceeded
+        if is_first and not isinstance(reply, ResourceFailed):
+            child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
+        return cast("Outcome | ResourceFailed", reply)
 
     async def _retire(self, child: _Child) -> None:
         with CancelScope(shield=True):  # `process_exit_s` and `REAP_S` bound this wait.

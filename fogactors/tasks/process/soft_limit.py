@@ -15,8 +15,14 @@ from fogactors.errors import SoftTimeLimitExceeded
 from fogactors.tasks.process.channel import Channel
 
 _UNINTERRUPTIBLE: Final = {logging.Handler.handle.__code__, Channel.send.__code__, Channel.read_frame.__code__}
-"""The functions that postpone a soft time limit, because they would suppress its exception or leave a partial frame."""
-SOFT_LIMIT_RETRY_S: Final = 0.005
+"""The functions that postpone an interruption, because they would suppress its exception or leave a partial frame."""
+POSTPONE_S: Final = 0.005
+"""The delay before a postponed interruption is attempted again, in seconds."""
+
+
+def is_interruptible(frame: FrameType | None) -> bool:
+    """Return whether a signal handler may raise an exception in a frame."""
+    return not any(caller.f_code in _UNINTERRUPTIBLE for caller, _ in walk_stack(frame))
 
 
 @contextmanager
@@ -32,7 +38,7 @@ def soft_time_limit(seconds: float | None, kind: type[Exception] = SoftTimeLimit
 
     def interrupt(_signal: int, frame: FrameType | None) -> None:
         nonlocal is_pending
-        if is_pending and not any(caller.f_code in _UNINTERRUPTIBLE for caller, _ in walk_stack(frame)):
+        if is_pending and is_interruptible(frame):
             is_pending = False
             raise kind(f"the task exceeded its soft time limit of {seconds:g} s")
 
@@ -40,7 +46,7 @@ def soft_time_limit(seconds: float | None, kind: type[Exception] = SoftTimeLimit
         wait_s = seconds
         while not finished.wait(wait_s) and is_pending:
             signal.pthread_kill(main, signal.SIGUSR1)
-            wait_s = SOFT_LIMIT_RETRY_S
+            wait_s = POSTPONE_S
 
     previous = signal.signal(signal.SIGUSR1, interrupt)  # Celery uses the same signal.
     watcher = threading.Thread(target=watch, name="fogactors soft time limit", daemon=True)
