@@ -24,6 +24,7 @@ from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.runtime.observe.trees import class_name, tree_live, tree_spec
 from fogactors.runtime.program import role_context
 from fogactors.service.loading import unrunnable
+from fogactors.util.patching import check_worker_is_unpatched
 from fogactors.util.text import printable
 
 EXIT_CONFIG = 2
@@ -51,6 +52,7 @@ def check(
     findings += unrunnable(settings, tiers_of(settings), [find_service(target) for target in services or ()])
     if celery:
         findings += check_celery(celery, beat, settings)
+    check_worker_is_unpatched()
     findings.sort(key=lambda finding: finding.level)
 
     failed = any(finding.level == "error" for finding in findings)

@@ -51,6 +51,7 @@ from fogactors.tasks.release_files import FILES_DIR
 from fogactors.tasks.resources import ProcessResources, opened
 from fogactors.tasks.slot import output_sink
 from fogactors.tasks.task import default_registry
+from fogactors.util.patching import check_worker_is_unpatched
 from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.calls import reason
 from fogactors.wire.messages import ErrorInfo
@@ -98,6 +99,7 @@ class WorkerCommand:
         if self.reloads:
             options["executor.drain_s"] = str(DRAIN_S)
         settings = checked(load_settings(self.imports, options, is_client=self.name != "up"))
+        check_worker_is_unpatched()  # The application and its task modules may have been imported by now.
         labels = {*settings.node.labels, *(self.labels or ())}
         return updated(settings, {"node.labels": tuple(sorted(labels))})
 
@@ -272,6 +274,7 @@ def _start_fork_server(command: WorkerCommand) -> ForkServer | None:
         settings = command.settings()
     except ConfigError:  # The application may complete the settings by setting environment variables.
         settings = None
+    check_worker_is_unpatched()
 
     modules: list[str] = list(_SHARED_MODULES)
     if settings is not None:

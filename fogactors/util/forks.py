@@ -11,6 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from fogactors.util.patching import is_patched_by_gevent
+
 
 class Process(NamedTuple):
     """The identity of a process.
@@ -31,8 +33,7 @@ class Process(NamedTuple):
 def current_process() -> Process:
     """Return the identity of this process."""
     pid = os.getpid()
-    monkey = sys.modules.get("gevent.monkey")
-    return Process(pid, _is_preloading(pid), monkey is not None and monkey.is_module_patched("threading"))
+    return Process(pid, _is_preloading(pid), is_patched_by_gevent("threading"))
 
 
 def _is_preloading(pid: int) -> bool:

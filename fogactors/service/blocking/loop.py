@@ -32,6 +32,7 @@ from fogactors.service.blocking.greenlets import hide_from_other_greenlets
 from fogactors.tasks.middleware import installed
 from fogactors.util.bridge import LOOP_STOPPED, LoopCall, in_event_loop, in_new_thread
 from fogactors.util.forks import Process, at_fork, current_process
+from fogactors.util.patching import check_client_patches
 
 PAUSE_S: Final = 10.0
 """The maximum time that a fork waits for the loop to become idle, in seconds.
@@ -51,6 +52,7 @@ class LoopThread:
     """
 
     def __init__(self) -> None:
+        check_client_patches()
         self.process = current_process()
         self._has_stopped = False
         self._stopping = asyncio.Event()
