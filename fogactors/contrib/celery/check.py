@@ -27,7 +27,6 @@ _DIFFERENT: Final = {
     "task_queue_max_priority": _PRIORITIES,
     "task_send_sent_event": _EVENTS,
     "worker_send_task_events": _EVENTS,
-    "worker_max_memory_per_child": 'has no effect; set a limit for each task with fogactors={"memory_mb": ...}',
     "worker_prefetch_multiplier": "has no effect; the prefetch count adapts to the duration of the tasks",
     "worker_state_db": "has no effect; revocations are kept in the store for seven days",
     "broker_transport_options": "has no effect, except for the connection retry options and Redis's priority order",
@@ -36,7 +35,7 @@ _REPLACED: Final = re.compile(r"(beat|broker|control|event|worker)_.*|task_.*(qu
 """The settings for the components that fogactors replaces. Celery itself applies all other settings."""
 _APPLIED: Final = re.compile(
     r"beat_scheduler?|broker_(.*url|transport|pool_.*|connection_timeout)"
-    r"|worker_(concurrency|disable_rate_limits|max_tasks_per_child|pool)"
+    r"|worker_(concurrency|disable_rate_limits|max_.*_per_child|pool)"
 )
 """The settings in `_REPLACED` that still take effect."""
 _UNSENT: Final = ("task_received", "task_rejected", "task_unknown", "heartbeat_sent", "worker_before_create_process")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from billiard.compat import mem_rss
 from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
 from celery.app.task import Context
@@ -20,6 +22,7 @@ from fogactors.contrib.celery.termination import GRACE_S, discarding_outcome, ex
 from fogactors.contrib.celery.transport import submit
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo
+from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import MAX_DELAY_S, Resubmitted, Skip
@@ -99,12 +102,29 @@ class CeleryTask(SyncTaskDef[..., str]):
             raise
         finally:
             current_run.reset(token)
+            if self.mode == "process":
+                _recycle_above(worker.app.conf.worker_max_memory_per_child, task.name)
 
         if run.next is None and state == states.SUCCESS:
             return encodable(value)
         if run.next is None and state == states.REJECTED:
             _fail(task, Context(request), value)
         return _raise_outcome(run.next, state, value)
+
+
+def _recycle_above(limit_kib: int | None, task_name: str) -> None:
+    """Have this child process replaced if its memory usage has exceeded a limit. Like Celery, measure the peak."""
+    if not limit_kib:
+        return
+    used_kib = mem_rss()
+    if used_kib > limit_kib:
+        logging.getLogger("fogactors.celery").warning(
+            "replacing a child process after task %s: it used %d KiB, and worker_max_memory_per_child is %d KiB",
+            task_name,
+            used_kib,
+            limit_kib,
+        )
+        channel.recycle()
 
 
 def _raise_outcome(next_run: CeleryMessage | None, state: str, value: Any) -> NoReturn:

@@ -22,6 +22,7 @@ from fogactors.tasks.process.frames import (
     Operation,
     Printed,
     Progress,
+    Recycle,
     Request,
     Response,
     RunTask,
@@ -142,6 +143,11 @@ class Channel:
                 threading.Timer(wait_s, self._send_progress).start()
             else:
                 self._send_progress()
+
+    def recycle(self) -> None:
+        """Ask the worker to replace this process after the running task has finished."""
+        if os.getpid() == self._pid:
+            self.send(encode(Recycle()))
 
     def output_sink(self) -> Sink | None:
         """Return the function that sends the running task's output to the worker, or `None` between tasks."""

@@ -158,6 +158,10 @@ class Printed(Struct, frozen=True, array_like=True, tag="printed"):
     text: str
 
 
+class Recycle(Struct, frozen=True, array_like=True, tag="recycle"):
+    """A request to replace the child after the running task has finished. The parent sends no response."""
+
+
 class GetStep(Struct, frozen=True, array_like=True, tag="get step"):
     """The operation that reads a step's stored result."""
 
@@ -309,7 +313,7 @@ Reply = ChildReady | ResourceFailed | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
 decode_command: Final = msgspec.msgpack.Decoder(Initialize | Command | Response).decode
-decode_reply: Final = msgspec.msgpack.Decoder(Reply | Request | Progress | Printed).decode
+decode_reply: Final = msgspec.msgpack.Decoder(Reply | Request | Progress | Printed | Recycle).decode
 
 
 def encode(frame: Struct) -> bytes:

@@ -43,6 +43,7 @@ from fogactors.tasks.process.frames import (
     Outcome,
     Printed,
     Progress,
+    Recycle,
     Reply,
     Request,
     ResourceFailed,
@@ -123,7 +124,7 @@ class _Child:
                 else:
                     body = await watch.during(channel.receive)
                 received = decode_reply(body)
-                if not isinstance(received, Progress | Printed | Request):
+                if not isinstance(received, Progress | Printed | Recycle | Request):
                     return received
                 relay = cast("RequestRelay", relay)  # The child sends these frames only while it runs a task.
                 if isinstance(received, Progress):
@@ -132,6 +133,8 @@ class _Child:
                     if sink := output_sink():
                         sink(received.text)
                     await anyio.lowlevel.checkpoint()  # A task that prints constantly must not block the event loop.
+                elif isinstance(received, Recycle):
+                    self.is_reusable = False
                 else:
                     response = await relay.respond(received)
                     await channel.send(encode(response))
