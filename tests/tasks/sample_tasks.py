@@ -6,6 +6,7 @@ import ctypes
 import multiprocessing
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -129,6 +130,20 @@ def stay(note: Path, program: bool = False, own_session: bool = False) -> None:
     note.with_suffix(".part").write_text(" ".join(map(str, pids)))
     note.with_suffix(".part").rename(note)
     time.sleep(60)
+
+
+@task(process=True)
+def clean_up(note: Path, cleanup_s: float = 0, prints: bool = False) -> None:
+    """Block in a system call or print constantly, and then write the name of the exception that interrupted this."""
+    near, _far = socket.socketpair()
+    try:
+        note.touch()
+        while prints:
+            sys.stdout.write("x" * 60_000 + "\n")
+        near.recv(1)
+    except BaseException as error:
+        time.sleep(cleanup_s)
+        note.write_text(type(error).__name__)
 
 
 @task(process=True)

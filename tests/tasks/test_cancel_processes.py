@@ -66,9 +66,12 @@ def in_thread(folder: Path) -> None:
 @task(process=True)
 def in_process(folder: Path) -> None:
     (folder / "pid").write_text(str(os.getpid()))
-    while True:
-        tick(folder / "ticks")
-        time.sleep(0.02)
+    try:
+        while True:
+            tick(folder / "ticks")
+            time.sleep(0.02)
+    finally:
+        (folder / "ended").touch()
 
 
 @task(retry=RetryPolicy(attempts=3, first_s=4.0, jitter=False))
@@ -144,6 +147,15 @@ async def test_running_task_is_cancelled_within_five_seconds(fog, kind):
                 await eventually((it.folder / "ended").exists, "its own end", WITHIN_S)
         assert (await handle.outcome(1)).state == "cancelled"
         assert (await handle.status()).state == "cancelled"
+
+
+async def test_cancelled_task_in_child_process_cleans_up(fog):
+    async with ticking(fog) as it:
+        await it.executor()
+        handle = await it.submit("in_process")
+        await eventually(lambda: it.ticks > 0, "it runs")
+        await handle.cancel()
+        await eventually((it.folder / "ended").exists, "the cleanup", WITHIN_S)
 
 
 @pytest.mark.also_up

@@ -105,6 +105,48 @@ def clean_up():
         return "interrupted"
 
 
+@task(acks_late=True, autoretry_for=(Exception,), default_retry_delay=0)
+def hold_and_publish(name):
+    try:
+        _hold(name)
+    except BaseException as error:
+        note.delay(f"{name}.cleanup", type(error).__name__)
+        raise
+
+
+@task()
+def hold_and_return(name):
+    try:
+        return _hold(name)
+    except SoftTimeLimitExceeded:
+        return "interrupted"
+
+
+@task()
+def hold_with_handler(name):
+    def on_signal(number, _frame):
+        record(f"{name}.cleanup", number)
+        (HERE / name).touch()
+
+    signal.signal(signal.SIGTERM, on_signal)
+    return _hold(name)
+
+
+@task()
+def hold_twice(name):
+    try:
+        _hold(name)
+    finally:
+        _hold(f"{name}.cleanup")
+        record("order", "cleaned up")
+
+
+@task()
+def allocate(size_mb):
+    _ = b"x" * (size_mb << 20)
+    return os.getpid()
+
+
 @task()
 def leave():
     sys.exit(1)
@@ -180,4 +222,6 @@ if "SHOP_WORKER" in os.environ:
     LOCK = (HERE / "log.lock").open("w")
     signals.celeryd_after_setup.connect(lambda instance, **_: instance.app.amqp.queues.select_add("added"), weak=False)
     signals.task_revoked.connect(lambda request, **_: record("revoked", request.id), weak=False)
+    signals.task_revoked.connect(lambda request, signum, **_: record(f"{request.id}.signum", signum), weak=False)
+    signals.after_task_publish.connect(lambda headers, **_: record("published", headers["id"]), weak=False)
     signals.task_failure.connect(lambda task_id, **_: record("failures", task_id), weak=False)
