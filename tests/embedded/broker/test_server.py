@@ -122,6 +122,24 @@ async def test_pika_consumes_with_prefetch_and_acks_multiple_messages():
         assert await by_pika(port, work) == [b"%d" % number for number in range(10)]
 
 
+@pytest.mark.parametrize(("first", "second", "ready"), [(1, 3, 3), (3, 1, 3), (1, 0, 0)])
+async def test_prefetch_count_applies_to_existing_consumer(first: int, second: int, ready: int):
+    def work(channel: Any) -> int:
+        channel.queue_declare("jobs")
+        for _ in range(6):
+            channel.basic_publish("", "jobs", b"")
+        channel.basic_qos(prefetch_count=first)
+        messages = channel.consume("jobs", inactivity_timeout=5)
+        method, _, _ = next(messages)
+        channel.basic_qos(prefetch_count=second)
+        if second < first:
+            channel.basic_ack(method.delivery_tag)
+        return channel.queue_declare("jobs", passive=True).method.message_count
+
+    async with served() as port:
+        assert await by_pika(port, work) == ready
+
+
 @pytest.mark.expensive
 async def test_consumer_without_prefetch_drains_queue_larger_than_socket_buffers():
     def work(channel: Any) -> int:

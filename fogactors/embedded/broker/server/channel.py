@@ -8,6 +8,7 @@ from functools import partial
 from itertools import count, takewhile
 from secrets import token_urlsafe
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
+from weakref import WeakSet
 
 from pamqp import commands
 from pamqp.base import Frame
@@ -99,6 +100,8 @@ class ServerChannel:
         self._prefetch = UNLIMITED
         self._tags = count(1)
         self._consumers: dict[str, MemoryConsumer] = {}
+        self._no_ack: WeakSet[MemoryConsumer] = WeakSet()
+        """The consumers that do not acknowledge their deliveries, and therefore ignore the prefetch count."""
         self._subscriptions: set[MemoryConsumer] = set()
         """All subscriptions, including cancelled ones that still have unsettled deliveries."""
         self._unsettled: dict[int, MemoryDelivery] = {}
@@ -369,8 +372,22 @@ class ServerChannel:
         )
         self._consumers[tag] = subscription
         self._subscriptions.add(subscription)
+        if method.no_ack:
+            self._no_ack.add(subscription)
         if isinstance(queue, MemoryQueue):
             queue.exclusive_consumer = subscription if method.exclusive else None
+
+    def _set_prefetch(self, prefetch: int) -> None:
+        """Set the prefetch count of each current and future consumer.
+
+        RabbitMQ changes only future consumers. However, a Celery worker raises the count for each task with an ETA that
+        it holds, and would otherwise stop receiving tasks.
+        """
+        self._prefetch = prefetch
+        for subscription in tuple(self._consumers.values()):
+            if subscription not in self._no_ack:
+                subscription.prefetch = prefetch
+                subscription.source.resumed(subscription)
 
     def _deliver(self, consumer: str, no_ack: bool, delivery: Any) -> None:
         tag = self._hold(delivery, no_ack=no_ack)
@@ -480,8 +497,8 @@ class ServerChannel:
                 self._get(method)
             case commands.Basic.Qos():
                 # The `global` flag is ignored, because RabbitMQ 4.3 does not support a channel-wide prefetch limit.
-                self._prefetch = method.prefetch_count or UNLIMITED
                 self.send(commands.Basic.QosOk())
+                self._set_prefetch(method.prefetch_count or UNLIMITED)
             case commands.Basic.Recover() | commands.Basic.RecoverAsync():
                 self._settle_all(tuple(self._unsettled), Settlement.REQUEUE)  # This bypasses any open transaction.
                 if isinstance(method, commands.Basic.Recover):
