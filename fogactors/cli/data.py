@@ -1,4 +1,4 @@
-"""The `fogactors backup` and `forget` commands, which maintain the data directory and the links of `fogactors up`."""
+"""The `fogactors url`, `backup` and `forget` commands, which use the data directory and the links of `fogactors up`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,36 @@ from fogactors.embedded.journal import copy
 from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
 from fogactors.runtime.boot import print_stderr
-from fogactors.runtime.instance import INSTANCE_FILE
+from fogactors.runtime.instance import INSTANCE_FILE, read_instance, running_instance
 from fogactors.runtime.listen import CERTIFICATE_FILE
 from fogactors.service.service import Service
 from fogactors.tasks.payloads.served import FOLDER, backing_up
+
+
+def url(
+    data: Annotated[
+        Path | None, typer.Option("--data", metavar="DIR", help="The data directory. Defaults to the project's.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Print the AMQP URL of `fogactors up`, including its password.
+
+    The URL stays the same when `up` restarts. Use it for FOGACTORS_URL, or for other clients, such as Celery."""
+    path = data / INSTANCE_FILE if data else discovery.find_for_command()
+    if path is None:
+        raise ConfigError(
+            "this project has not used the embedded broker of `fogactors up`; start it here, or specify --data DIR"
+        )
+    running = running_instance(path)
+    instance = running or read_instance(path)
+    if instance is None:
+        raise ConfigError(f"{path.resolve().parent} contains no URL; start `fogactors up`, or change --data")
+
+    if running is None:
+        print_stderr("`fogactors up` is not running; this is the URL of its last run")
+    elif data is None:
+        discovery.warn_if_elsewhere(instance)
+    print_result(json, {"url": instance.url, "running": running is not None}, instance.url)
 
 
 def backup(

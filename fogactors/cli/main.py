@@ -42,7 +42,14 @@ _PANELS: Final = {
         "tree": "check",
     },
     "Control workers": {"pause": "control", "resume": "control", "drain": "control"},
-    "Configure": {"check": "check", "doctor": "doctor", "topology": "topology", "access": "access", "site": "site"},
+    "Configure": {
+        "check": "check",
+        "doctor": "doctor",
+        "url": "data",
+        "topology": "topology",
+        "access": "access",
+        "site": "site",
+    },
     "Maintain data": {
         "backup": "data",
         "damage": "damage",

@@ -98,14 +98,19 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
     instance = running_instance(link)
     if instance is None:
         raise BusUnavailable(_not_running(link, service))
+    warn_if_elsewhere(instance, origin)
+    _link_service(service, _target(link), instance)
+    return instance
+
+
+def warn_if_elsewhere(instance: Instance, origin: Path = Path()) -> None:
+    """Log a warning if neither `origin` nor the working directory is in the instance's project."""
     if not _override() and not any(_target(path).is_relative_to(instance.project) for path in (origin, Path())):
         _log.warning(
             "using the `fogactors up` instance started in another directory: %s; "
             "to use a different broker, run `fogactors up --data DIR` here or set FOGACTORS_URL",
             instance.project,
         )
-    _link_service(service, _target(link), instance)
-    return instance
 
 
 def remember(service: str, url: str) -> None:

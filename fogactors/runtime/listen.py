@@ -36,6 +36,12 @@ _CREATE_CERTIFICATE: Final = (
     "-addext keyUsage=digitalSignature,keyCertSign"
 )
 LOOPBACK: Final = "127.0.0.1"
+PORTS: Final = range(12_000, 20_000)
+"""The ports that `up` chooses from.
+
+They are below the ephemeral ports, which the system could assign to any connection while `up` is stopped.
+"""
+_PORT_ATTEMPTS: Final = 10
 _PASSWORD_BYTES: Final = 24
 _LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
 
@@ -92,7 +98,7 @@ async def listening(
             )
         else:
             warnings = discovery.register(endpoint.path, services)
-            print_stderr(f"listening on {join_address(host, port)}; the URL with the password is in {endpoint.path}")
+            print_stderr(f"listening on {join_address(host, port)}; `fogactors url` prints the URL in {endpoint.path}")
             for warning in warnings:
                 print_stderr(warning)
         yield url
@@ -107,34 +113,43 @@ async def _bind(
     """
     from fogactors.embedded.store.server import serve  # Imported late because other commands do not need it.
 
-    last = read_instance(endpoint.path)
-    if last is None:
-        port = 0
-        password = secrets.token_urlsafe(_PASSWORD_BYTES)
-    else:
-        previous = parse_hosts(last.url)
-        port = previous.hosts[0][1]
-        password = previous.password
-    host, port = endpoint.address or (LOOPBACK, port)
-    password = endpoint.password or password
-
     tls = _site_tls(endpoint.path.with_name(CERTIFICATE_FILE), keyspace, creates=endpoint.address is not None)
-    try:
+
+    async def start(host: str, port: int, password: str) -> tuple[str, int, str]:
         server = serve(broker, keyspace, password=password, host=host, port=port, ssl=tls)
         host, port = await stack.enter_async_context(server)
+        return host, port, password
+
+    new_password = endpoint.password or secrets.token_urlsafe(_PASSWORD_BYTES)
+    password = new_password
+    previous_port = None
+    if last := read_instance(endpoint.path):
+        previous = parse_hosts(last.url)
+        password = endpoint.password or previous.password
+        previous_port = previous.hosts[0][1]
+
+    if endpoint.address is None and previous_port is not None:
+        try:
+            return await start(LOOPBACK, previous_port, password)
+        except OSError as error:
+            print_stderr(
+                f"cannot listen on the previous port, {previous_port} ({error.strerror}), so the URL has changed; "
+                "restart running workers and clients, and replace any saved URL, such as CELERY_BROKER_URL, with the "
+                "output of `fogactors url`; use --listen to prevent such changes"
+            )
+            # Clients may have sent the old password to whichever program now listens on the old port.
+            password = new_password
+
+    if endpoint.address is None:
+        for _ in range(_PORT_ATTEMPTS):
+            with suppress(OSError):
+                return await start(LOOPBACK, secrets.choice(PORTS), password)
+
+    host, port = endpoint.address or (LOOPBACK, 0)
+    try:
+        return await start(host, port, password)
     except OSError as error:
-        if endpoint.address or last is None:
-            raise ConfigError(
-                f"cannot listen on {join_address(host, port)}: {error.strerror}; change --listen"
-            ) from error
-        print_stderr(
-            f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients"
-        )
-        # Generate a new password, because clients may have sent the old password to whichever program now listens on
-        # the old port.
-        password = endpoint.password or secrets.token_urlsafe(_PASSWORD_BYTES)
-        host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
-    return host, port, password
+        raise ConfigError(f"cannot listen on {join_address(host, port)}: {error.strerror}; change --listen") from error
 
 
 def _site_tls(path: Path, keyspace: Keyspace, *, creates: bool) -> ssl.SSLContext | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import socket
 import subprocess
@@ -17,7 +18,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.errors import ConfigError
 from fogactors.features.messaging.session import Session
-from fogactors.runtime.listen import parse_address
+from fogactors.runtime.listen import PORTS, parse_address
 from tests.cli.test_cli import wait_line
 from tests.cli.test_up import SHOP, fog, pids_of, run, running
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -68,6 +69,43 @@ def test_broker_password_changes_if_another_program_took_the_saved_port():
     before = urlsplit(url_of_run())
     with socket.create_server(("127.0.0.1", before.port)):
         assert urlsplit(url_of_run()).password != before.password
+
+
+def test_up_reports_that_the_url_has_changed():
+    port = urlsplit(url_of_run()).port
+    with socket.create_server(("127.0.0.1", port)), running("up", "--data", "data", until="the URL has changed") as up:
+        wait_line(up, "the server is up")
+        assert urlsplit(fog("url")).port != port
+
+
+def test_automatic_port_is_not_ephemeral():
+    assert urlsplit(url_of_run()).port in PORTS
+
+
+@pytest.mark.parametrize("options", [(), ("--memory",), ("--data", "data")])
+def test_url_is_unchanged_after_up_is_killed(options: tuple[str, ...]):
+    with running("up", *options, until="the server is up") as up:
+        before = fog("url")
+        up.kill()
+    assert re.fullmatch(r"amqp://up:[\w-]+@127\.0\.0\.1:\d+\n", before)
+    with running("up", *options, until="the server is up"):
+        assert fog("url") == before
+
+
+def test_url_of_stopped_instance_is_printed_with_a_note():
+    url = url_of_run()
+    command = [sys.executable, "-m", "fogactors", "url", "--data", "data", "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
+    assert json.loads(done.stdout) == {"url": url, "running": False}
+    assert "not running" in done.stderr
+
+
+@pytest.mark.parametrize("options", [(), ("--data", "missing")])
+def test_url_fails_without_an_instance(options: tuple[str, ...]):
+    command = [sys.executable, "-m", "fogactors", "url", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr == Mentions("fogactors up", "--data")
 
 
 def test_clients_use_the_configured_address_and_password(monkeypatch: pytest.MonkeyPatch):
