@@ -16,6 +16,7 @@ from kombu.transport import virtual
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Bus
 from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.contrib.celery import control, queues
+from fogactors.contrib.celery.consumers import NO_CONSUMERS
 from fogactors.contrib.celery.internals import active_apps
 from fogactors.contrib.celery.message import (
     LEGACY_TIME_LIMIT_S,
@@ -179,7 +180,7 @@ class CeleryChannel(virtual.Channel):
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
         if not queue.endswith(".pidbox"):
-            raise ConfigError(f"{SCHEME} has no Celery consumers; run `fogactors worker --celery APP` instead")
+            raise ConfigError(NO_CONSUMERS)
         super().basic_consume(queue, *args, **options)
 
     def _get(self, queue: str, timeout: float | None = None) -> Any:
