@@ -6,6 +6,7 @@ and consumer counts. `fogactors up` provides the data through an RPC service tha
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -142,7 +143,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     @property
     def is_feed(self) -> bool:
         """Whether this is a feed queue. A feed keeps messages for occasional readers, so it needs no consumer."""
-        if is_backup_queue(self.name):
+        if is_backup_queue(self.name) or _CELERY_FEED.fullmatch(self.name):
             return True
         return self.name in (DLQ_STREAM, CANCELLATIONS) or (self.name in _FEEDS and not self.consumers)
 
@@ -161,6 +162,8 @@ _OWN: Final = control_queue("")
 _CALLS: Final = f"{RPC_PREFIX}fogactors."
 """The name prefix of the RPC queues that `fogactors up` serves."""
 _FEEDS: Final = ("results.success", "results.failed", "metrics.node", CANARY_QUEUE)
+_CELERY_FEED: Final = re.compile(r"celery_delayed_\d+|[0-9a-f]{8}-[0-9a-f]{4}-3[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+"""The names of Celery's delay queues, and of the result queues of its `rpc://` backend, which are version 3 UUIDs."""
 
 
 class Queues(Struct, frozen=True, kw_only=True):
