@@ -17,6 +17,8 @@ from tests.support.cache import CONSTRAINTS, cached, environment
 
 HERE = Path(__file__).parent
 SUITES = ("aio-pika", "aiormq")
+BATCHES = "celery-batches==0.11"
+"""A package that is installed without its dependencies, because it does not declare support for Celery 5.7."""
 
 
 @pytest.fixture(scope="session")
@@ -29,10 +31,11 @@ def clients() -> Path:
         sources = ["--no-binary", ",".join(SUITES), "--no-deps", "-c", str(CONSTRAINTS), "-d", str(folder / "sources")]
         return [
             *environment(folder, ["--upgrade", "pip", "-r", str(requirements)]),
+            [*pip, "install", "--no-deps", BATCHES],
             [*pip, "download", *sources, *SUITES],
         ]
 
-    return anyio.run(cached, "clients", requirements.read_text(), commands)
+    return anyio.run(cached, "clients", requirements.read_text() + BATCHES, commands)
 
 
 @pytest.fixture(scope="session")
