@@ -37,7 +37,7 @@ Pool = Annotated[
     typer.Option("--pool", help="Where Celery tasks run. Defaults to the worker_pool setting."),
 ]
 Beat = Annotated[
-    bool | None, typer.Option("--beat/--no-beat", "-B", help="Whether to run Celery's beat_schedule. Off by default.")
+    bool | None, typer.Option("--beat/--no-beat", "-B", help="Run Celery's beat_schedule. Off by default.")
 ]
 
 
@@ -72,7 +72,7 @@ def module_of(target: str) -> str:
 
 
 def import_worker() -> Worker:
-    """Import the Celery application that `with_celery` has selected. Raises `ConfigError`."""
+    """Import the Celery application that `with_celery` has selected. Raises `ConfigError` on failure."""
     with importing(module_of(TARGET)):
         return import_module(TARGET.partition(":")[0]).worker
 

@@ -27,11 +27,13 @@ def url(
 ) -> None:
     """Print the AMQP URL of `fogactors up`, including its password.
 
-    The URL stays the same when `up` restarts. Use it for FOGACTORS_URL, or for other clients, such as Celery."""
+    The URL stays the same when `up` restarts. Use it as FOGACTORS_URL, or as the broker URL of another client, such
+    as Celery."""
     path = data / INSTANCE_FILE if data else discovery.find_for_command()
     if path is None:
         raise ConfigError(
-            "this project has not used the embedded broker of `fogactors up`; start it here, or specify --data DIR"
+            "this project has not used the embedded broker of `fogactors up`; "
+            "run `fogactors up` in this directory, or specify --data DIR"
         )
     running = running_instance(path)
     instance = running or read_instance(path)
@@ -39,7 +41,7 @@ def url(
         raise ConfigError(f"{path.resolve().parent} contains no URL; start `fogactors up`, or change --data")
 
     if running is None:
-        print_stderr("`fogactors up` is not running; this is the URL of its last run")
+        print_stderr("`fogactors up` is not running; printing its most recent URL")
     elif data is None:
         discovery.warn_if_elsewhere(instance)
     print_result(json, {"url": instance.url, "running": running is not None}, instance.url)

@@ -98,7 +98,7 @@ async def listening(
             )
         else:
             warnings = discovery.register(endpoint.path, services)
-            print_stderr(f"listening on {join_address(host, port)}; `fogactors url` prints the URL in {endpoint.path}")
+            print_stderr(f"listening on {join_address(host, port)}; `fogactors url` reads the URL from {endpoint.path}")
             for warning in warnings:
                 print_stderr(warning)
         yield url
@@ -135,7 +135,7 @@ async def _bind(
             print_stderr(
                 f"cannot listen on the previous port, {previous_port} ({error.strerror}), so the URL has changed; "
                 "restart running workers and clients, and replace any saved URL, such as CELERY_BROKER_URL, with the "
-                "output of `fogactors url`; use --listen to prevent such changes"
+                "output of `fogactors url`; use --listen to set a fixed address"
             )
             # Clients may have sent the old password to whichever program now listens on the old port.
             password = new_password

@@ -58,7 +58,7 @@ async def discover(service: Service, settings: Settings, *, waits: bool = True) 
     """Return settings that point to the service's `fogactors up` instance, if it exists and no broker is configured.
 
     Raises:
-        BusUnavailable: The instance is not running, and did not start within `[bus] boot_wait_s` if `waits` is true.
+        BusUnavailable: The instance is not running. If `waits` is true, it has `[bus] boot_wait_s` to start.
         ConfigError: The instance belongs to another user, or a test would use the servers in `actors.toml`.
     """
     if is_isolated():

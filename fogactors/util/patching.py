@@ -1,4 +1,4 @@
-"""Detect the monkey patching of gevent and eventlet, without importing either library."""
+"""Detect monkey patching by gevent or eventlet, without importing either library."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def check_worker_is_unpatched() -> None:
         return
     raise ConfigError(
         f"importing the application calls {patch}, which workers do not support; remove the call, or move it to a "
-        "module that workers do not import; for Celery tasks, then use --pool threads, or keep Celery's own worker "
+        "module that workers do not import; for Celery tasks, also pass --pool threads, or keep Celery's own worker "
         "(see docs/howto/celery-broker.md)"
     )
 

@@ -103,9 +103,10 @@ def check_custom(task_id: object) -> None:
 
 
 def signal_request(revocation: str, number: int) -> str:
-    """Return the ID whose cancellation selects the signal for stopping the tasks that have `revocation`.
+    """Return the ID to cancel in order to request the signal `number` for the tasks that have `revocation`.
 
-    The request is stored and delivered like any cancellation. Cancel it before the task. Version 0.3 ignores it.
+    The request is stored and delivered like any other cancellation. Cancel this ID before you cancel the task. Version
+    0.3 ignores the request.
     """
     return f"{number}.{revocation}"
 

@@ -1,4 +1,4 @@
-"""A Celery application that needs Celery's own worker. It records what happens in the file `notes`."""
+"""A Celery application that needs Celery's own worker. It records its activity in the file `notes`."""
 
 from pathlib import Path
 

@@ -23,7 +23,7 @@ PREFETCH = 4
 
 
 class Project:
-    """A directory with a `fogactors up`, in which Celery's commands use the output of `fogactors url`."""
+    """A project directory in which Celery's commands use a `fogactors up` instance as their broker."""
 
     def __init__(self, folder: Path, clients: Path) -> None:
         self.folder = folder

@@ -134,7 +134,7 @@ def stay(note: Path, program: bool = False, own_session: bool = False) -> None:
 
 @task(process=True)
 def clean_up(note: Path, cleanup_s: float = 0, prints: bool = False) -> None:
-    """Block in a system call or print constantly, and then write the name of the exception that interrupted this."""
+    """Block in a system call or print constantly, then write the name of the exception that interrupts the task."""
     near, _far = socket.socketpair()
     try:
         note.touch()

@@ -7,7 +7,7 @@ rest:
 |---|---|
 | `transport` | The broker. It submits each message as a task with the same name and ID. |
 | `queues` | The broker's queue operations: depth and `purge` |
-| `control` | Remote control. `inspection` asks the workers about their state, and `termination` stops tasks. |
+| `control` | Remote control. `inspection` queries the workers' state, and `termination` stops tasks. |
 | `worker` | The worker and its lifecycle signals. `tracer` runs each task. |
 | `beat` | The beat process |
 """

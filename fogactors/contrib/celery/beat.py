@@ -1,8 +1,8 @@
 """Run the entries of `beat_schedule` as schedules. Each run publishes the entry's task, as `celery beat` would.
 
 Workers can have different entries, for example during a deploy. A run therefore carries its entry, encoded by the
-application's serializer, so that any worker can publish it. If that is impossible, the run waits for a worker that has
-an entry with the same name.
+application's serializer, so that any worker can publish it. If the entry cannot be encoded, the run waits for a worker
+that has an entry with the same name.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 DEFAULT_SCHEDULER: Final = "celery.beat:PersistentScheduler"
 _TASK_NAME: Final = "fogactors.celery.beat"
 _MAX_BODY: Final = ARGS_LIMIT // 2
-"""The maximum size of an encoded entry in bytes. The rest is left for Base64 and for the other arguments."""
+"""The maximum size of an encoded entry in bytes. It leaves space for Base64 overhead and the other arguments."""
 
 
 def has_custom_scheduler(app: Any) -> bool:
@@ -133,7 +133,7 @@ class EncodedEntry(Struct, frozen=True):
         return encoded if len(encoded.body) <= _MAX_BODY else None
 
     def decode(self, app: Any) -> dict[str, Any]:
-        """Return the entry. Its content type must be in `accept_content`."""
+        """Decode the entry. Its content type must be in `accept_content`."""
         accept = prepare_accept_content(app.conf.accept_content)
         fields: Any = loads(self.body, self.content_type, self.content_encoding, accept=accept)
         if isinstance(self.schedule, dict):

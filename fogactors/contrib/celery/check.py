@@ -43,7 +43,7 @@ _ACKNOWLEDGMENT: Final = ("acks_on_failure_or_timeout", "acks_on_failure", "acks
 
 
 def check_application(worker: Worker, settings: Settings) -> list[Finding]:
-    """Return the findings that `check` and a starting worker print. Any error prevents the worker from starting."""
+    """Return the findings that `check` and worker startup print. Any error prevents the worker from starting."""
     return [*_problems(worker, worker.app.conf, settings.bus.max_time_limit_s), *_differences(worker, settings)]
 
 

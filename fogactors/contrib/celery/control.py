@@ -1,4 +1,4 @@
-"""Celery's remote control commands. The client revokes tasks itself, and asks the workers about everything else."""
+"""Celery's remote control commands. The client revokes tasks itself, and queries the workers for other commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def run(service: Service, app: Any, command: dict[str, Any], timeout_s: float) -
     """Execute a command, and return a reply of the form `{hostname: value}` for each worker that responds in time.
 
     Raises:
-        ConfigError: The command is not supported, and the caller has not requested replies that could report this.
+        ConfigError: The command is not supported, and the caller does not wait for replies.
     """
     method = command["method"]
     if method == "revoke":

@@ -37,7 +37,7 @@ _REPRESENTATION: Final = re.compile(rb'"(args|kwargs)":("(?:[^"\\]|\\.)*")')
 
 
 class WorkerSummary(Struct, frozen=True, kw_only=True):
-    """A Celery worker's reply to the `summarize` command. Submitters can read it, so it contains no task data.
+    """A worker's reply to the `summarize` command. Submitters can read it, so it contains no task data.
 
     Attributes:
         queues: The queues that the worker is consuming, in the format of kombu's `Queue.as_dict`.
@@ -61,8 +61,8 @@ class WorkerQuery:
     """A query for the workers of a service. The methods that return a dictionary have one entry for each hostname.
 
     Attributes:
-        timeout_s: The time to wait for replies.
-        destination: The hostnames to ask. Defaults to all.
+        timeout_s: The time to wait for replies, in seconds.
+        destination: The hostnames to query. Defaults to all workers.
         pattern, matcher: A filter for the hostnames. See `kombu.matcher.match`.
     """
 
@@ -75,7 +75,7 @@ class WorkerQuery:
     def reply_from_each(self, value: object) -> Iterator[dict[str, object]]:
         """Return `{hostname: value}` for each worker that responds.
 
-        The first worker is returned as soon as it responds. The others are requested only if the caller continues to
+        The first reply is returned as soon as it arrives. The other workers are queried only if the caller continues to
         iterate, because kombu does not pass the `limit` of a command to the transport.
         """
         deadline = time.monotonic() + self.timeout_s
@@ -128,7 +128,7 @@ class WorkerQuery:
                 yield reply, summary
 
     def _has_destinations(self, replies: list[ControlReply]) -> bool:
-        """Return whether all destinations have replied or, if there are none, whether any worker has."""
+        """Return whether all destinations have replied. Without destinations, one reply from any worker is enough."""
         hostnames = {summary.hostname for _, summary in self._select(replies)}
         return bool(hostnames) and hostnames >= set(self.destination or ())
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class DeclaredQueue:
-    """The result of `queue_declare`. Like kombu's, it is a sequence of the name and the two counts.
+    """The result of `queue_declare`. As in kombu, it is a sequence of the queue's name and its two counts.
 
     Each count is measured when it is first read, because Celery also declares a queue before it publishes a task.
     """
@@ -41,7 +41,7 @@ class DeclaredQueue:
 
     @cached_property
     def consumer_count(self) -> int:
-        """The number of workers that consume the queue. The broker would omit those that have no free slot."""
+        """The number of workers that consume the queue. The broker's count omits workers that have no free slot."""
         workers = WorkerQuery(self._service, COMMAND_WAIT_S).active_queues()
         return sum(queue["name"] == self.queue for queues in workers.values() for queue in queues)
 
@@ -87,7 +87,8 @@ async def _broker_queues(queue: str, client: DirectClient) -> list[QueueInfo]:
     label = simplified(queue)
     recorded = map(Placement.parse, await client.store.members(placements_key(routes.service)))
     placements = {placement for placement in recorded if placement.label == label}
-    placements.add(Placement(routes.tiers[0], label))  # The usual one is found even if the store has lost its data.
+    # Always include the default placement, in case the store has lost its data.
+    placements.add(Placement(routes.tiers[0], label))
 
     queues: list[QueueInfo] = []
     for placement in sorted(placements):

@@ -113,7 +113,7 @@ class CeleryTask(SyncTaskDef[..., str]):
 
 
 def _recycle_above(limit_kib: int | None, task_name: str) -> None:
-    """Have this child process replaced if its memory usage has exceeded a limit. Like Celery, measure the peak."""
+    """Ask the worker to replace this child process if its peak memory usage exceeds a limit, as Celery does."""
     if not limit_kib:
         return
     used_kib = mem_rss()

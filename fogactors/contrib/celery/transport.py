@@ -193,7 +193,7 @@ class CeleryChannel(virtual.Channel):
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **_: Any) -> Any:
         declared = queues.DeclaredQueue(self._service, queue or random_hex(8))
-        if passive:  # The caller wants the current depth, or an error if it is unknown.
+        if passive:  # The caller expects the current depth, or an error if it cannot be measured.
             _depth = declared.message_count
         return declared
 
@@ -252,4 +252,4 @@ async def _connected_bus(client: DirectClient) -> Bus:
     with anyio.move_on_after(CONNECT_TIMEOUT_S):
         await bus.wait_open()
         return bus
-    raise BusUnavailable(f"the broker is available, but the client has not reconnected in {CONNECT_TIMEOUT_S:g} s")
+    raise BusUnavailable(f"the broker is available, but the client has not reconnected within {CONNECT_TIMEOUT_S:g} s")

@@ -81,8 +81,8 @@ class Worker:
         target: The application, as given to `celery --app`.
         queues: The queues to consume. Defaults to those in `task_queues`.
         pool: `prefork` or `threads`. Defaults to `worker_pool`.
-        beat: Whether to run `beat_schedule`, or `None` if the user has not decided.
-        hostname: The name of the worker in Celery. Defaults to `celery@` followed by the name of the host.
+        beat: Whether to run `beat_schedule`, or `None` if neither `--beat` nor `--no-beat` was passed.
+        hostname: The name of the worker in Celery. Defaults to `celery@` followed by the host name.
 
     Attributes:
         app: The Celery application.

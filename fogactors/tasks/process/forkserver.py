@@ -12,8 +12,8 @@ A request is one byte with three sockets attached:
 * The *lifeline* stays in the server, which sends the child's PID and later its exit code. The client may send a
   deadline. The server kills the child when the deadline passes or the lifeline is closed.
 * The *channel* connects the child to the client.
-* The *control* socket accompanies signals. The child writes its stacks to it when it receives `DUMP_SIGNAL`, and may
-  read a request from it when it receives `INTERRUPT_SIGNAL`.
+* The *control* socket carries the data for signals. The child writes its stacks to this socket on `DUMP_SIGNAL`, and
+  may read a request from it on `INTERRUPT_SIGNAL`.
 
 `forked.py` is the client.
 """

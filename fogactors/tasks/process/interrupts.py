@@ -1,4 +1,4 @@
-"""The interruption of a cancelled task in a child process, which lets the task clean up before it is killed.
+"""Interrupt a cancelled task in a child process, so that the task can clean up before it is killed.
 
 The worker does not send the requested signal directly. A child ignores SIGTERM, because systemd and Heroku send it to
 every process, and a signal that arrives at the wrong moment could leave a partial frame on the channel. Instead, the
@@ -77,4 +77,4 @@ class Interrupts:
 
 
 interrupts: Final = Interrupts()
-"""The interruptions of this process. They occur only in a child process."""
+"""This process's receiver of interrupt requests. It is active only in a child process."""

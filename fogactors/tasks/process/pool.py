@@ -249,7 +249,7 @@ class ProcessPool:
         # Reuse the most recently used child first. Its caches are warm, and the other children can stay swapped out.
         self._idle: list[_Child] = []
         self._running: dict[asyncio.Task[object] | None, tuple[_Child, CancelScope]] = {}
-        """For each caller of `run` whose task has started, the child and the scope that stops waiting for its reply."""
+        """The child of each running task and the cancel scope of the wait for its reply, by caller of `run`."""
         self._imported: set[str] = set()
         """The modules that any child has imported successfully."""
         self._leaking: set[str] = set()
@@ -302,11 +302,11 @@ class ProcessPool:
 
         Args:
             caller: The asyncio task that is awaiting `run`.
-            number: The signal. The task gets `SystemExit` unless it has a handler for this signal.
+            number: The signal number. `SystemExit` is raised in the task unless it has a handler for this signal.
             grace_s: The time that the task has to clean up, in seconds.
 
         Returns:
-            Whether the task was interrupted. If it is not running, cancel the caller instead.
+            Whether the task was interrupted. If false, the task is not running, so cancel `caller` instead.
         """
         if caller not in self._running:
             return False

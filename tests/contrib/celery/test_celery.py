@@ -172,7 +172,7 @@ def test_check_reports_a_time_zone_without_a_name(app):
 
 
 @pytest.mark.parametrize(("beat", "advice"), [(None, "pass --beat, or pass --no-beat"), (True, "stop `celery beat`")])
-def test_check_explains_who_runs_the_schedule(app, beat, advice):
+def test_check_explains_which_process_runs_the_schedule(app, beat, advice):
     app.conf.beat_schedule = {"tick": {"task": "work", "schedule": 5}}
     [finding] = check_application(Worker("celery_project", beat=beat), Settings())
     assert advice in finding.text
@@ -190,12 +190,12 @@ def test_beat_rejects_a_custom_scheduler(app):
 
 
 @pytest.mark.parametrize(("beat", "expected"), [(None, 0), (False, 0), (True, 1)])
-def test_only_beat_declares_schedules(app, beat, expected):
+def test_schedules_are_declared_only_with_beat(app, beat, expected):
     app.conf.beat_schedule = {"tick": {"task": "work", "schedule": 5}}
     assert len(beat_service(app, beat=beat).schedules.declared()) == expected
 
 
-def test_worker_publishes_an_entry_that_it_lacks(app, published):
+def test_worker_publishes_an_entry_missing_from_its_schedule(app, published):
     entry = {"task": "work", "schedule": crontab(0, 4), "args": (Decimal("1.5"),), "options": {"queue": "mail"}}
     run = scheduled_run(app, entry)
     app.conf.beat_schedule = {}
@@ -205,7 +205,7 @@ def test_worker_publishes_an_entry_that_it_lacks(app, published):
 
 
 @pytest.mark.parametrize("argument", [BeatLazyFunc(lambda: 7), "x" * 20_000])
-def test_entry_that_cannot_be_sent_waits_for_a_worker_that_has_it(app, published, argument):
+def test_unencodable_entry_waits_for_a_worker_that_defines_it(app, published, argument):
     run = scheduled_run(app, {"task": "work", "schedule": 5, "args": [argument]})
     publish_run(beat_service(app), run.name, run.args)
     assert [task.name for task in published] == ["work"]

@@ -28,7 +28,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_celery_consumer_explains_both_paths_and_fails(name: str, tmp_path: Path):
+def test_celery_consumer_lists_the_alternatives_and_fails(name: str, tmp_path: Path):
     if name == "events" and celery.VERSION < (5, 7):
         pytest.skip("this version of `celery events` prints a traceback for any error")
     (tmp_path / "proj.py").write_text(APP)

@@ -61,7 +61,7 @@ def publish_from_greenlets(shop: Shop, patch_options: str) -> subprocess.Complet
         "up --import patched",
     ],
 )
-def test_patched_application_gets_one_error(fog: Fog, command: str):
+def test_patched_application_is_rejected_without_a_traceback(fog: Fog, command: str):
     (fog.folder / "patched.py").write_text(PATCH.format("") + APPLICATION)
     done = anyio.run(fog.run, *command.split())
     assert done.code == 2
@@ -76,5 +76,5 @@ def test_patched_client_publishes_from_many_greenlets(shop: Shop):
 
 
 @pytest.mark.parametrize("options", ["thread=False", "select=False"])
-def test_partially_patched_client_gets_an_error(shop: Shop, options: str):
+def test_partially_patched_client_raises_an_error(shop: Shop, options: str):
     assert "only one of threading and select" in publish_from_greenlets(shop, options).stderr

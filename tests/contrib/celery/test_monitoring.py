@@ -1,4 +1,4 @@
-"""What health checks and autoscalers learn about the workers, the queues and the broker of a Celery application."""
+"""Tests for monitoring the workers, queues and broker of a Celery application."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_stats_merge_the_workers_of_a_node(idle: Shop):
     assert (stats["total"], stats["pool"]["max-concurrency"]) == ({"echo": 2, "on_gpu": 1}, 5)
 
 
-def test_task_has_the_hostname_of_its_workers_replies(idle: Shop):
+def test_request_hostname_uses_the_node_name(idle: Shop):
     idle.worker(NODE__NAME="one")
     assert idle.code.hostname.delay().get(WAIT_S) == "celery@one"
 
@@ -124,7 +124,7 @@ def test_depth_counts_all_priorities_and_sizes(idle: Shop, passive: bool):
     assert tuple(declare(idle, "gpu.large", passive=passive)) == ("gpu.large", 3, 0)
 
 
-def test_full_worker_counts_as_a_consumer(idle: Shop):
+def test_worker_without_free_slots_counts_as_a_consumer(idle: Shop):
     idle.worker("--concurrency", "1")
     _, name = idle.hold()
     until(lambda: declare(idle, "celery").consumer_count == 1)
@@ -142,7 +142,7 @@ def test_purge_removes_only_the_queued_tasks_of_its_queues(idle: Shop):
     assert (delayed.get(WAIT_S), idle.lines("queued")) == (1, [])
 
 
-def test_depth_and_purge_include_the_tasks_that_wait_for_a_limit(idle: Shop):
+def test_depth_and_purge_include_rate_limited_tasks(idle: Shop):
     idle.worker()
     idle.code.daily.delay().get(WAIT_S)
     results = [idle.code.daily.delay() for _ in range(3)]
@@ -183,7 +183,7 @@ class Network:
 
 @pytest.fixture
 def network(idle: Shop, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
-    """Connect the client through a proxy. If it waited for the broker as a native client does, the test would hang."""
+    """Connect the client through a proxy, with timeouts that make a test hang if the client waits for the broker."""
     idle.code.app.conf.broker_connection_timeout = 3000
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "3000")
     monkeypatch.setenv("FOGACTORS_BUS__PUBLISH_TIMEOUT_S", "3000")
@@ -221,7 +221,7 @@ def test_ensure_connection_fails_if_the_broker_is_frozen(idle: Shop, network: Ne
 
 @pytest.mark.parametrize("was_connected", [False, True])
 @pytest.mark.parametrize("retry", [False, True])
-def test_delay_fails_when_its_retries_are_used_up(idle: Shop, network: Network, was_connected: bool, retry: bool):
+def test_delay_fails_when_its_retries_are_exhausted(idle: Shop, network: Network, was_connected: bool, retry: bool):
     disconnect(idle, network, was_connected)
     with pytest.raises(OperationalError, match="cannot be reached"):
         idle.code.echo.apply_async([1], retry=retry)

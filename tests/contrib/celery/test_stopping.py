@@ -1,4 +1,4 @@
-"""Terminating Celery tasks, and replacing the child processes that use too much memory."""
+"""Tests for terminating Celery tasks, and for replacing child processes that use too much memory."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def wait_until_idle(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("name", "error"), [(None, "SystemExit"), ("HUP", "SystemExit"), ("SIGUSR1", "SoftTimeLimitExceeded")]
 )
-def test_terminated_task_gets_the_exception_and_can_publish(shop: Shop, name: str | None, error: str):
+def test_terminated_task_receives_the_exception_and_can_publish(shop: Shop, name: str | None, error: str):
     result, file = shop.hold(shop.code.hold_and_publish)
     result.revoke(terminate=True, signal=name)
     until(lambda: shop.lines(f"{file}.cleanup") == [error])
@@ -69,7 +69,7 @@ def test_terminated_task_that_returns_is_still_revoked(shop: Shop):
     wait_until_revoked(result)
 
 
-def test_terminate_runs_the_handler_of_the_task(shop: Shop):
+def test_terminate_runs_the_signal_handler_of_the_task(shop: Shop):
     result, file = shop.hold(shop.code.hold_with_handler)
     shop.code.app.control.terminate(result.id)
     wait_until_revoked(result)
@@ -77,7 +77,7 @@ def test_terminate_runs_the_handler_of_the_task(shop: Shop):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGUSR2])
-def test_task_revoked_receives_the_signal_number(shop: Shop, number: int):
+def test_task_revoked_handler_receives_the_signal_number(shop: Shop, number: int):
     result, _ = shop.hold()
     result.revoke(terminate=True, signal=int(number))
     until(lambda: shop.lines(f"{result.id}.signum") == [str(number)])

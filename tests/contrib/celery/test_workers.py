@@ -435,7 +435,7 @@ def test_beat_schedule_runs_without_a_beat_process(idle: Shop):
     until(lambda: idle.lines("ticks")[:2] == ["tick", "tick"])
 
 
-def test_worker_without_an_entry_runs_it_while_its_owner_is_busy(idle: Shop):
+def test_another_worker_publishes_entries_while_beat_worker_is_busy(idle: Shop):
     entry = {"task": "note", "schedule": 1, "args": ["ticks"], "options": {"queue": "other"}}
     idle.worker("--beat", "--concurrency", "1", config={"beat_schedule": {"every second": entry}})
     _, name = idle.hold()

@@ -167,7 +167,7 @@ async def test_queues_shows_the_largest_keys_and_purge_removes_them_with_their_b
         return await keys() == [("number=7", 4), ("number=8", 1)]
 
     async with app.code.service as service:
-        # Any task of a burst may be the first to reach the store, so use up each key's rate beforehand.
+        # Any task of a burst may be the first to reach the store, so exhaust each key's rate limit beforehand.
         await service.results(await service.submit_many(map(app.code.limited.call, (7, 8))), timeout=60)
         handles = await service.submit_many(map(app.code.limited.call, (7, 8, 7, 7, 7)))
         await eventually(is_waiting, "two waiting keys", 60)

@@ -29,7 +29,7 @@ async def interrupt(
 
 
 @pytest.mark.parametrize("prints", [False, True], ids=["in a system call", "while printing"])
-async def test_interrupted_task_gets_system_exit(tmp_path: Path, prints: bool) -> None:
+async def test_interrupt_raises_system_exit_in_the_task(tmp_path: Path, prints: bool) -> None:
     async with ProcessPool(1) as pool:
         await interrupt(pool, "clean_up", tmp_path / "note", prints=prints)
     assert (tmp_path / "note").read_text() == "SystemExit"
@@ -47,7 +47,7 @@ async def test_sigkill_skips_the_cleanup(tmp_path: Path) -> None:
     assert not (tmp_path / "note").read_text()
 
 
-async def test_interrupted_process_is_killed_with_its_programs(tmp_path: Path) -> None:
+async def test_interrupted_process_is_killed_with_its_subprocesses(tmp_path: Path) -> None:
     async with ProcessPool(1) as pool:
         await interrupt(pool, "stay", tmp_path / "note", program=True)
         pids = [int(pid) for pid in (tmp_path / "note").read_text().split()]

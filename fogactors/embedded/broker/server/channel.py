@@ -380,8 +380,8 @@ class ServerChannel:
     def _set_prefetch(self, prefetch: int) -> None:
         """Set the prefetch count of each current and future consumer.
 
-        RabbitMQ changes only future consumers. However, a Celery worker raises the count for each task with an ETA that
-        it holds, and would otherwise stop receiving tasks.
+        RabbitMQ applies the count only to future consumers. However, Celery's worker increases the count for each ETA
+        task that it holds, and stops receiving tasks if the increase has no effect.
         """
         self._prefetch = prefetch
         for subscription in tuple(self._consumers.values()):

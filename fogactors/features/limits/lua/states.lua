@@ -1,4 +1,4 @@
--- Returns the name and the state of each limit, alternately. Unlike `backlogs`, this reveals no keys.
+-- Returns the name and state of each limit as a flat list. Unlike `backlogs`, this reveals no keys.
 
 --- @import fogactors.features.limits.store: LIMITS
 
