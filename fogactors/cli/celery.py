@@ -36,9 +36,7 @@ Pool = Annotated[
     Literal["prefork", "threads"] | None,
     typer.Option("--pool", help="Where Celery tasks run. Defaults to the worker_pool setting."),
 ]
-Beat = Annotated[
-    bool | None, typer.Option("--beat/--no-beat", "-B", help="Run Celery's beat_schedule. Off by default.")
-]
+Beat = Annotated[bool | None, typer.Option("--beat/--no-beat", "-B", help="Run Celery's beat_schedule in the workers.")]
 
 
 def with_celery(

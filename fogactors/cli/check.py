@@ -52,6 +52,8 @@ def check(
     findings += unrunnable(settings, tiers_of(settings), [find_service(target) for target in services or ()])
     if celery:
         findings += check_celery(celery, beat, settings)
+    elif beat is not None:
+        raise ConfigError("--beat and --no-beat require --celery")
     check_worker_is_unpatched()
     findings.sort(key=lambda finding: finding.level)
 

@@ -27,8 +27,8 @@ def url(
 ) -> None:
     """Print the AMQP URL of `fogactors up`, including its password.
 
-    The URL stays the same when `up` restarts. Use it as FOGACTORS_URL, or as the broker URL of another client, such
-    as Celery."""
+    The URL stays the same when `up` restarts, unless another program has taken its port. Use it as FOGACTORS_URL, or as
+    the broker URL of another client, such as Celery."""
     path = data / INSTANCE_FILE if data else discovery.find_for_command()
     if path is None:
         raise ConfigError(

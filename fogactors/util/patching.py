@@ -21,15 +21,15 @@ def _is_patched_by_eventlet(module: str) -> bool:
 def check_worker_is_unpatched() -> None:
     """Raise `ConfigError` if importing the application has patched a module that a worker needs."""
     if any(map(is_patched_by_gevent, ("socket", "select", "threading"))):
-        patch = "gevent.monkey.patch_all()"
+        patch = "gevent"
     elif any(map(_is_patched_by_eventlet, ("socket", "select", "thread"))):
-        patch = "eventlet.monkey_patch()"
+        patch = "eventlet"
     else:
         return
     raise ConfigError(
-        f"importing the application calls {patch}, which workers do not support; remove the call, or move it to a "
-        "module that workers do not import; for Celery tasks, also pass --pool threads, or keep Celery's own worker "
-        "(see docs/howto/celery-broker.md)"
+        f"importing the application applies the monkey patch of {patch}, which workers do not support; remove it, or "
+        "move it to a module that workers do not import; for Celery tasks, also pass --pool threads, or keep Celery's "
+        "own worker (see docs/howto/celery-broker.md)"
     )
 
 

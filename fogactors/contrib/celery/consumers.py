@@ -22,8 +22,6 @@ def reject_celery_worker(sender: Any, **_: Any) -> None:
 
     The worker imports the transport, and therefore this module, before it sends the signal.
     """
-    if not hasattr(sender, "Blueprint"):  # The fogactors worker also sends this signal, but has no bootsteps.
-        return
     if str(sender.app.conf.broker_read_url).startswith(SCHEME):
         print(f"fogactors: {NO_CONSUMERS}", file=sys.stderr)  # noqa: T201
         sys.exit(2)  # Celery would log any other exception and continue.

@@ -22,6 +22,7 @@ from kombu.utils import json
 from msgspec.structs import replace
 
 from fogactors.contrib.celery.beat import add_periodic_tasks
+from fogactors.contrib.celery.consumers import reject_celery_worker
 from fogactors.contrib.celery.inspection import OWN_TASKS, WorkerSummary
 from fogactors.contrib.celery.internals import forbid_waiting
 from fogactors.contrib.celery.message import (
@@ -101,6 +102,7 @@ class Worker:
         self.beat = beat
         self.hostname: str = default_nodename(hostname)
         self._started_at = time.monotonic()
+        signals.worker_init.disconnect(reject_celery_worker)  # This worker sends the same signal.
         self.app: Any = _find_app(target)
         self.app.set_current()
         self.app.set_default()
