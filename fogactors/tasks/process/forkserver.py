@@ -183,9 +183,9 @@ class _Server:
         for sibling in self._children.values():
             sibling.lifeline.close()
 
-        channel.set_inheritable(False)
-        control.set_inheritable(False)
-        channel.setblocking(True)
+        for child_socket in (channel, control):
+            child_socket.set_inheritable(False)
+            child_socket.setblocking(True)  # The application may have set a default timeout.
         faulthandler.register(DUMP_SIGNAL, control)  # This also keeps the socket open.
 
     def _read_deadline(self, child: _Child) -> None:

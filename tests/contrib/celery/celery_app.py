@@ -4,6 +4,7 @@ import json
 import multiprocessing
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -219,6 +220,7 @@ for _name in (
         getattr(signals, _name).connect(lambda name=_name, **_: record("signals", name), weak=False)
 
 if "SHOP_WORKER" in os.environ:
+    socket.setdefaulttimeout(600)  # This must not affect the sockets of child processes.
     LOCK = (HERE / "log.lock").open("w")
     signals.celeryd_after_setup.connect(lambda instance, **_: instance.app.amqp.queues.select_add("added"), weak=False)
     signals.task_revoked.connect(lambda request, **_: record("revoked", request.id), weak=False)
