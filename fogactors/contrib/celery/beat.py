@@ -178,14 +178,14 @@ class _Publisher(Scheduler):
 
     _outcome: Any = None
 
-    def publish(self, name: str, entry: dict[str, Any]) -> str:
+    def publish(self, name: str, entry: dict[str, Any]) -> str | None:
         options = dict(entry.get("options") or {})
         options["headers"] = dict(options.get("headers") or {})  # Celery and integrations add headers.
         fields: dict[str, Any] = {**entry, "name": name, "options": options}
         self.apply_entry(ScheduleEntry(**fields, app=self.app))
         if isinstance(self._outcome, Exception):  # `apply_entry` only logs errors, but the run must be retried.
             raise self._outcome
-        return self._outcome.id
+        return getattr(self._outcome, "id", None)  # A custom `apply_async` may return nothing.
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         try:

@@ -23,7 +23,7 @@ from fogactors.bus.commands import CommandClient, Enough
 from fogactors.contrib.celery.message import call_directly
 from fogactors.service.service import Service
 from fogactors.tasks.executor.inspection import MAX_REPORTED_RUNNING, Inspection
-from fogactors.tasks.requests import Activity
+from fogactors.tasks.requests import Activity, HeldTaskStatus
 from fogactors.wire.messages import ControlReply
 
 if TYPE_CHECKING:
@@ -163,26 +163,29 @@ async def _running_tasks(commands: CommandClient, hostname: str, inspections: li
     if any(len(inspection.running) == MAX_REPORTED_RUNNING < inspection.load.running for inspection in inspections):
         return {"error": f"more than {MAX_REPORTED_RUNNING} tasks are running; use `fogactors task list`"}
 
-    tasks: list[dict[str, Any]] = []
-    for inspection in inspections:
-        for task_id, status in inspection.running.items():
-            if not status.name.startswith(OWN_TASKS):
-                names = {"id": task_id, "name": status.name, "type": status.name, "hostname": hostname}
-                tasks.append(names | {"time_start": status.since.timestamp()})
-    arguments = await asyncio.gather(*(_arguments(commands, task["id"]) for task in tasks))
-    return [task | found for task, found in zip(tasks, arguments, strict=True) if found is not None]
+    return await asyncio.gather(
+        *(
+            _describe_task(commands, hostname, task_id, status)
+            for inspection in inspections
+            for task_id, status in inspection.running.items()
+            if not status.name.startswith(OWN_TASKS)
+        )
+    )
 
 
-async def _arguments(commands: CommandClient, task_id: str) -> dict[str, str] | None:
-    """Return Celery's representations of a task's arguments, or `None` if the task has finished in the meantime."""
+async def _describe_task(commands: CommandClient, hostname: str, task_id: str, status: HeldTaskStatus) -> object:
+    """Return an item of `active`. Its arguments are `...` if the task has just finished, or its worker is too busy."""
 
     def activities(replies: list[ControlReply]) -> list[Activity]:
         return [activity for reply in replies if (activity := _decode(reply, Activity))]
 
-    found = activities(await commands.ask("logs", task_id=task_id, enough=lambda replies: bool(activities(replies))))
-    if not found:
-        return None
-    return {name.decode(): json.loads(text) for name, text in _REPRESENTATION.findall(found[0].args)}
+    node = status.worker.partition("/")[0]
+    replies = await commands.ask("logs", task_id=task_id, node=node, enough=lambda replies: bool(activities(replies)))
+    arguments = {"args": "...", "kwargs": "..."}
+    for activity in activities(replies):
+        arguments |= {name.decode(): json.loads(text) for name, text in _REPRESENTATION.findall(activity.args)}
+    names = {"id": task_id, "name": status.name, "type": status.name, "hostname": hostname}
+    return {**names, **arguments, "time_start": status.since.timestamp()}
 
 
 def _decode(reply: ControlReply, kind: type[T]) -> T | None:

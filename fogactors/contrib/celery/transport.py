@@ -42,6 +42,7 @@ from fogactors.service.service import Service
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.util.clock import unix_time
 from fogactors.util.entropy import random_hex
+from fogactors.util.forks import Process, current_process
 from fogactors.wire.messages import Priority
 
 if TYPE_CHECKING:
@@ -165,7 +166,8 @@ class CeleryChannel(virtual.Channel):
         return bound
 
     def _execute(self, command: Any, deadline: float | None) -> None:
-        timeout_s = deadline - unix_time() if deadline else COMMAND_WAIT_S
+        # kombu sets the deadline before it connects, so a slow connection could leave no time for the replies.
+        timeout_s = max((deadline or 0.0) - unix_time(), COMMAND_WAIT_S)
         replies = control.run(connection_of(self._service), self._app, command, timeout_s)
         if command.get("ticket"):
             queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
@@ -221,7 +223,8 @@ class Transport(virtual.Transport):
         # By default, kombu retries the first connection for several seconds, regardless of the caller's policy.
         client.transport_options = {"max_retries": 0, **client.transport_options}
         self.service = service_at(SCHEME + (client.hostname or ""))
-        self._bus: Bus | None = None
+        self._buses: dict[Process, Bus] = {}
+        """The service's broker client in each process. A forked process cannot use its parent's."""
 
     @property
     def default_connection_params(self) -> dict[str, Any]:
@@ -233,12 +236,13 @@ class Transport(virtual.Transport):
             timeout_s = self.client.connect_timeout or CONNECT_TIMEOUT_S
             # The service's connection is shared, and cannot report that its broker has just stopped responding.
             call_unconnected(partial(probe_broker, self.service, timeout_s))
-            self._bus = call_directly(self.service, _connected_bus)
+            self._buses[current_process()] = call_directly(self.service, _connected_bus)
         return self
 
     def verify_connection(self, connection: Any) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return whether the service is connected. kombu calls this method before each publish."""
-        if self._bus is not None and self._bus.is_open:
+        bus = self._buses.get(current_process())
+        if bus is not None and bus.is_open:
             return True
         return self._uses_worker()
 

@@ -66,7 +66,7 @@ def test_patched_application_is_rejected_without_a_traceback(fog: Fog, command: 
     done = anyio.run(fog.run, *command.split())
     assert done.code == 2
     assert "Traceback" not in done.err
-    assert "gevent.monkey.patch_all()" in done.said[-1]
+    assert "monkey patch of gevent" in done.said[-1]
 
 
 def test_patched_client_publishes_from_many_greenlets(shop: Shop):

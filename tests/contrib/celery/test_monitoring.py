@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import signal
+import time
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import quote
@@ -135,11 +138,13 @@ def test_worker_without_free_slots_counts_as_a_consumer(idle: Shop):
 def test_purge_removes_only_the_queued_tasks_of_its_queues(idle: Shop):
     fill(idle, "celery")
     fill(idle, "other")
-    delayed = idle.code.echo.apply_async([1], countdown=5)
+    delayed = idle.code.echo.apply_async([1], countdown=600)
     assert idle.code.app.control.purge() == 3
     assert [declare(idle, queue).message_count for queue in ("celery", "other")] == [0, 3]
     idle.worker()
-    assert (delayed.get(WAIT_S), idle.lines("queued")) == (1, [])
+    idle.code.echo.delay(1).get(WAIT_S)
+    assert not idle.lines("queued")
+    assert not idle.service.blocking.handle(delayed.id).status().is_finished
 
 
 def test_depth_and_purge_include_rate_limited_tasks(idle: Shop):
@@ -209,6 +214,22 @@ def test_ensure_connection_fails_without_a_broker(idle: Shop, network: Network, 
     disconnect(idle, network, was_connected)
     with idle.code.app.connection() as connection, pytest.raises(OperationalError):
         connection.ensure_connection(max_retries=1, interval_start=0)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork")
+def test_forked_process_does_not_trust_the_connection_of_its_parent(idle: Shop):
+    with idle.code.app.connection() as connection:
+        connection.connect()
+        child = multiprocessing.get_context("fork").Process(target=lambda: os._exit(connection.connected))
+        child.start()
+        child.join(WAIT_S)
+        assert (connection.connected, child.exitcode) == (True, 0)
+
+
+def test_slow_connection_does_not_use_up_the_timeout_of_ping(shop: Shop, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("kombu.pidbox.time", lambda: time.time() - 60)
+    monkeypatch.setattr("fogactors.contrib.celery.transport.COMMAND_WAIT_S", WAIT_S)
+    assert shop.code.app.control.ping(limit=1)
 
 
 def test_ensure_connection_fails_if_the_broker_is_frozen(idle: Shop, network: Network):
