@@ -118,11 +118,13 @@ class Purge:
 
     Attributes:
         cancelled: The number of tasks that have been cancelled so far.
+        discarded: The number of messages that have been removed so far. Several of them may have the same task ID.
     """
 
     def __init__(self, bus: Bus, store: Store, plan: PurgePlan, settings: Settings) -> None:
         result_ttl_s = settings.store.result_ttl_s
         self.cancelled = 0
+        self.discarded = 0
         self._bus = bus
         self._store = store
         self._plan = plan
@@ -212,6 +214,7 @@ class Purge:
             if self._has_history:
                 self._history.add(task, delivery.queue, "cancelled", result.finished)
         await delivery.ack()
+        self.discarded += 1
 
     async def _cancel(self, task: TaskSummary) -> None:
         status = await self._tracker.where(task.id, wait_s=0)

@@ -67,7 +67,7 @@ def purge(service: Service, queue: str) -> int:
         names = [info.name for info in await _broker_queues(queue, client)]
         operation = Purge(bus, client.store, await plan_queued(bus, client.store, names), await settings_of(service))
         await operation.run()
-        return operation.cancelled
+        return operation.discarded
 
     try:
         return call_directly(service, run)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -168,10 +168,20 @@ class CeleryChannel(virtual.Channel):
     def _execute(self, command: Any, deadline: float | None) -> None:
         # kombu sets the deadline before it connects, so a slow connection could leave no time for the replies.
         timeout_s = max((deadline or 0.0) - unix_time(), COMMAND_WAIT_S)
-        replies = control.run(connection_of(self._service), self._app, command, timeout_s)
+        run = partial(control.run, connection_of(self._service), self._app, command, timeout_s)
         if command.get("ticket"):
             queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
-            _replies[queue] = (self._reply_message(reply, command["ticket"]) for reply in replies)
+            _replies[queue] = self._collect(run, command["ticket"])
+        else:
+            run()
+
+    def _collect(self, run: Callable[[], Iterable[object]], ticket: str) -> Iterator[Any]:
+        """Run a command when kombu reads its replies. kombu would retry an error in `basic_publish` forever."""
+        try:
+            for reply in run():
+                yield self._reply_message(reply, ticket)
+        except (BusUnavailable, StoreUnavailable, QueueFull) as error:
+            raise OperationalError(str(error)) from error
 
     def _reply_message(self, reply: object, ticket: str) -> Any:
         kind, encoding, body = dumps(reply, "json")

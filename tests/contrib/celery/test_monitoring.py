@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import quote
+from uuid import uuid4
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -147,6 +148,13 @@ def test_purge_removes_only_the_queued_tasks_of_its_queues(idle: Shop):
     assert not idle.service.blocking.handle(delayed.id).status().is_finished
 
 
+def test_purge_counts_each_message_of_a_repeated_id(idle: Shop):
+    task_id = str(uuid4())
+    for _ in range(3):
+        idle.code.echo.apply_async([1], task_id=task_id)
+    assert idle.code.app.control.purge() == 3
+
+
 def test_depth_and_purge_include_rate_limited_tasks(idle: Shop):
     idle.worker()
     idle.code.daily.delay().get(WAIT_S)
@@ -230,6 +238,14 @@ def test_slow_connection_does_not_use_up_the_timeout_of_ping(shop: Shop, monkeyp
     monkeypatch.setattr("kombu.pidbox.time", lambda: time.time() - 60)
     monkeypatch.setattr("fogactors.contrib.celery.transport.COMMAND_WAIT_S", WAIT_S)
     assert shop.code.app.control.ping(limit=1)
+
+
+def test_inspect_fails_if_the_broker_stops_responding(idle: Shop, network: Network):
+    assert inspect(idle, "ping") is None
+    network.portal.call(network.proxy.stall)
+    with pytest.raises(OperationalError):
+        inspect(idle, "stats")
+    network.portal.call(network.proxy.resume)
 
 
 def test_ensure_connection_fails_if_the_broker_is_frozen(idle: Shop, network: Network):
