@@ -33,6 +33,8 @@ T = TypeVar("T")
 
 OWN_TASKS: Final = "fogactors."
 """The name prefix of the tasks that fogactors adds to the application."""
+SAME_NAME_S: Final = 0.25
+"""The time in seconds to wait for other workers with the same hostname, once every destination has replied."""
 _REPRESENTATION: Final = re.compile(rb'"(args|kwargs)":("(?:[^"\\]|\\.)*")')
 
 
@@ -105,7 +107,12 @@ class WorkerQuery:
         return call_directly(self.service, self._active)
 
     def _merge(self, merge: Callable[[list[WorkerSummary]], T]) -> dict[str, T]:
-        return {hostname: merge(summaries) for hostname, summaries in self._summaries(self.timeout_s).items()}
+        if self.destination:
+            found = self._summaries(self.timeout_s, self._has_destinations)
+            found |= self._summaries(SAME_NAME_S)
+        else:
+            found = self._summaries(self.timeout_s)
+        return {hostname: merge(summaries) for hostname, summaries in found.items()}
 
     def _summaries(self, wait_s: float, enough: Enough | None = None) -> dict[str, list[WorkerSummary]]:
         replies = call_directly(

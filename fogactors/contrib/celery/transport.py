@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,7 +40,6 @@ from fogactors.errors import BusUnavailable, ConfigError, QueueFull, StoreUnavai
 from fogactors.service.link import probe_broker
 from fogactors.service.service import Service
 from fogactors.tasks.retry import MIN_STEP_S
-from fogactors.util.clock import unix_time
 from fogactors.util.entropy import random_hex
 from fogactors.util.forks import Process, current_process
 from fogactors.wire.messages import Priority
@@ -52,8 +51,12 @@ _AMQP_PROPERTIES: Final = dict(amqp.Message.PROPERTIES)
 """The properties that an AMQP broker carries. Celery also passes any unknown option of `apply_async` as a property."""
 _HIGH_LEVEL: Final = 5
 """The lowest level that a quorum queue treats as a high priority."""
-_replies: Final[dict[str, Iterator[Any]]] = {}
-"""The replies to remote control commands, by queue. Each thread has its own queue, but may use several connections."""
+_commands: Final[dict[str, Any]] = {}
+"""The remote control commands that have been published, by reply queue. Each thread has its own queue.
+
+A command runs only when kombu reads its replies, possibly through another connection. Until then, its timeout is
+unknown, and kombu would retry any error forever.
+"""
 
 
 def submit(service: Service, app: Any, message: CeleryMessage, submission: str) -> None:
@@ -116,6 +119,8 @@ class CeleryChannel(virtual.Channel):
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
         self._service: Service = connection.service
+        self._timeout_s = COMMAND_WAIT_S
+        self._replies: Iterator[Any] = iter(())
 
     @cached_property
     def _app(self) -> Any:
@@ -134,7 +139,7 @@ class CeleryChannel(virtual.Channel):
         if exchange and (exchange == self._app.conf.event_exchange or exchange.startswith("reply.")):
             return  # These exchanges have no consumer.
         if exchange.endswith(".pidbox"):
-            self._execute(loads(body, kind, encoding, accept=[kind]), headers.get("expires"))
+            self._send_command(loads(body, kind, encoding, accept=[kind]))
             return
         if "task" not in headers or "id" not in headers:
             raise ConfigError(f"{SCHEME} carries only Celery tasks, with task_protocol = 2")
@@ -165,21 +170,16 @@ class CeleryChannel(virtual.Channel):
             )
         return bound
 
-    def _execute(self, command: Any, deadline: float | None) -> None:
-        # kombu sets the deadline before it connects, so a slow connection could leave no time for the replies.
-        timeout_s = max((deadline or 0.0) - unix_time(), COMMAND_WAIT_S)
-        run = partial(control.run, connection_of(self._service), self._app, command, timeout_s)
+    def _send_command(self, command: Any) -> None:
         if command.get("ticket"):
-            queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
-            _replies[queue] = self._collect(run, command["ticket"])
+            _commands["{routing_key}.{exchange}".format_map(command["reply_to"])] = command
         else:
-            run()
+            control.run(connection_of(self._service), self._app, command, COMMAND_WAIT_S)
 
-    def _collect(self, run: Callable[[], Iterable[object]], ticket: str) -> Iterator[Any]:
-        """Run a command when kombu reads its replies. kombu would retry an error in `basic_publish` forever."""
+    def _collect(self, command: Any) -> Iterator[Any]:
         try:
-            for reply in run():
-                yield self._reply_message(reply, ticket)
+            for reply in control.run(connection_of(self._service), self._app, command, self._timeout_s):
+                yield self._reply_message(reply, command["ticket"])
         except (BusUnavailable, StoreUnavailable, QueueFull) as error:
             raise OperationalError(str(error)) from error
 
@@ -188,17 +188,24 @@ class CeleryChannel(virtual.Channel):
         return self.prepare_message(body, 0, kind, encoding, {"ticket": ticket}, {"delivery_tag": random_hex(8)})
 
     def after_reply_message_received(self, queue: str) -> None:
-        _replies.pop(queue, None)
+        _commands.pop(queue, None)
+        self._replies = iter(())
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
         if not queue.endswith(".pidbox"):
             raise ConfigError(NO_CONSUMERS)
         super().basic_consume(queue, *args, **options)
 
+    def drain_events(self, timeout: float | None = None, callback: Any = None) -> Any:
+        self._timeout_s = timeout or COMMAND_WAIT_S
+        return super().drain_events(timeout, callback)
+
     def _get(self, queue: str, timeout: float | None = None) -> Any:
         if not queue.endswith(".pidbox"):
             raise ConfigError(f"tasks cannot be read from {SCHEME}; list them with `fogactors task list`")
-        reply = next(_replies.get(queue, iter(())), None)
+        if command := _commands.pop(queue, None):
+            self._replies = self._collect(command)
+        reply = next(self._replies, None)
         if reply is None:
             raise TimeoutError  # The command has already waited for its replies.
         return reply

@@ -5,7 +5,6 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
-import time
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import quote
@@ -59,6 +58,11 @@ def test_dead_worker_does_not_reply(idle: Shop, number: int):
 def test_ping_returns_as_soon_as_enough_workers_have_replied(shop: Shop, limit: str):
     options = {"limit": 1, "destination": list(inspect(shop, "ping"))}
     assert len(shop.code.app.control.ping(timeout=86_400, **{limit: options[limit]})) == 1
+
+
+def test_inspect_returns_when_its_destinations_have_replied(shop: Shop):
+    hostnames = list(inspect(shop, "ping"))
+    assert list(shop.code.app.control.inspect(hostnames, timeout=86_400).active_queues()) == hostnames
 
 
 def test_workers_of_another_application_do_not_reply(shop: Shop, idle: Shop):
@@ -232,12 +236,6 @@ def test_forked_process_does_not_trust_the_connection_of_its_parent(idle: Shop):
         child.start()
         child.join(WAIT_S)
         assert (connection.connected, child.exitcode) == (True, 0)
-
-
-def test_slow_connection_does_not_use_up_the_timeout_of_ping(shop: Shop, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("kombu.pidbox.time", lambda: time.time() - 60)
-    monkeypatch.setattr("fogactors.contrib.celery.transport.COMMAND_WAIT_S", WAIT_S)
-    assert shop.code.app.control.ping(limit=1)
 
 
 def test_inspect_fails_if_the_broker_stops_responding(idle: Shop, network: Network):
