@@ -5,6 +5,8 @@
 | `structs.txt` | The fields of each struct, from `structs.py` |
 | `records.txt` | The store records, published messages and queues, from `records.py` |
 | `data.zip` | The data directories of a center and an edge site, from `scenario.py` |
+
+The folder `0.3` also has `selectors.txt`, which lists each Redis ACL selector and the roles that have it.
 """
 
 from pathlib import Path

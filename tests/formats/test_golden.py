@@ -79,8 +79,10 @@ UNRECORDED = """
     fog:format fog:payload:idle fog:payload:part: fog:payload:shortages fog:schedule:failing fog:window:waiting:
     fog:cluster: fog:cluster:blank: fog:cluster:recovering fog:cluster:stopping fog:cluster:watch fog:incarnation:
     rabbitmq:cluster:members rabbitmq:node: fog:limit:dismissed: fog:limit:idle fog:limit:state: fog:limit:statuses
+    fog:limit:keyed fog:limit:keys: fog:limit:names fog:limit:permits: fog:limit:rule: fog:limit:tickets:
+    fog:limit:waiting:
 """
-"""The keys that the scenario does not write. Most need a fault or a cluster. Only their names are checked."""
+"""The keys that the scenario does not write. Most need a fault, a cluster or 0.3. Only their names are checked."""
 
 
 @pytest.fixture(scope="module")
