@@ -391,7 +391,14 @@ class Fog:
         self._commands: list[Command] = []
         (folder / f"{self.module}.py").write_text(TASKS)
 
-    def start(self, *words: str, services: Services | None = None, via: tuple[str, ...] = (), **env: str) -> Command:
+    def start(
+        self,
+        *words: str,
+        services: Services | None = None,
+        via: tuple[str, ...] = (),
+        program: tuple[str, ...] = (sys.executable, "-m", "fogactors"),
+        **env: str,
+    ) -> Command:
         """Start a command that logs JSON to standard error and fails unknown tasks immediately.
 
         `env` overrides settings, such as `EXECUTOR__DRAIN_S="1"`. `via` is a wrapper program and its options.
@@ -402,7 +409,7 @@ class Fog:
         out, err = self.folder / f"{number}.out", self.folder / f"{number}.err"
         with out.open("wb") as to_out, err.open("wb") as to_err:
             process = subprocess.Popen(
-                [*via, sys.executable, "-m", "fogactors", *words],
+                [*via, *program, *words],
                 cwd=self.folder,
                 env={**inherited, **(services or self.services).environment(), **self.variables(env)},
                 stdin=DEVNULL,

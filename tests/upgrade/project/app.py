@@ -1,0 +1,203 @@
+"""The application, which runs unchanged on both releases. `shop` runs at the center, and `cams` runs at a site."""
+
+import asyncio
+import time
+from importlib.util import find_spec
+from pathlib import Path
+
+from fogactors import Context, Durable, Event, File, RetryPolicy, Service, TaskFailure, query
+
+IS_OLD = find_spec("fogactors.compat") is not None
+"""Whether this is 0.3. Version 0.4 has moved that package."""
+RELEASE = "0.3" if IS_OLD else "0.4"
+DELAY_S = 40
+"""The delay of tasks, retries and timers. It is long enough for the processes of 0.3 to stop first."""
+LATE_RETRY = RetryPolicy(attempts=2, first_s=DELAY_S, max_s=DELAY_S, jitter=False)
+PHOTO = bytes(range(251)) * 4500
+"""A payload that is large enough to be stored in two parts."""
+
+shop = Service("shop")
+cams = Service("cams")
+
+
+def record(text: str) -> str:
+    """Append a line to this machine's ledger, and return the line."""
+    line = f"{text} on {RELEASE}"
+    with Path("ledger.txt").open("a") as file:
+        file.write(f"{line}\n")
+    return line
+
+
+async def block_if_old() -> None:
+    if IS_OLD:
+        await asyncio.Event().wait()
+
+
+@shop.task(name="echo")
+async def echo(text: str) -> str:
+    return record(text)
+
+
+@shop.task(name="slow", cpu=0.1)
+async def slow(text: str) -> str:
+    line = record(text)
+    await block_if_old()
+    return line
+
+
+@shop.task(name="join")
+async def join(texts: list[str]) -> str:
+    return " + ".join(texts)
+
+
+@shop.task(name="elapsed")
+async def elapsed(since: float) -> float:
+    return time.time() - since
+
+
+@shop.task(name="origin")
+async def origin(ctx: Context = Context()) -> str | None:
+    return ctx.origin
+
+
+@shop.task(name="flaky", retry=LATE_RETRY)
+async def flaky(ctx: Context = Context()) -> str:
+    async def draw() -> str:
+        return record("step")
+
+    drawn = await ctx.step("draw", draw)
+    if IS_OLD:
+        raise ValueError("retry")
+    return f"{drawn}, attempt {ctx.attempt}"
+
+
+@shop.task(name="broken")
+async def broken(source: File) -> File:
+    if IS_OLD:
+        raise ValueError("broken")
+    return File.from_bytes(source.path.read_bytes()[::-1], source.name)
+
+
+@shop.task(name="reverse")
+async def reverse(source: File) -> File:
+    return File.from_bytes(source.path.read_bytes()[::-1], source.name)
+
+
+@shop.task(name="exclusive", at_once=1, per="key", cpu=0.1)
+async def exclusive(key: str) -> tuple[float, float]:
+    """Return the start and the finish of the run."""
+    started = time.time()
+    record("exclusive")
+    await block_if_old()
+    await asyncio.sleep(0.2)
+    return started, time.time()
+
+
+@shop.task(name="paced", rate="6/m")
+async def paced() -> float:
+    return time.time()
+
+
+@shop.task(name="limited", at_once=2, per="key")
+async def limited(key: str, text: str) -> str:
+    return record(text)
+
+
+@shop.task(name="unique", unique="args")
+async def unique(text: str) -> str:
+    return record(text)
+
+
+@shop.every(seconds=2, name="tick")
+@shop.task(name="tick")
+async def tick() -> None:
+    record("declared schedule")
+
+
+@shop.every(seconds=2, name="tock")
+@shop.task(name="tock")
+async def tock() -> None:
+    record("paused schedule")
+
+
+@shop.on("shop.paid", group="mail")
+async def mail(event: Event[str]) -> None:
+    record(event.data)
+
+
+@shop.rpc(name="square")
+async def square(number: int) -> int:
+    return number**2
+
+
+@shop.actor(name="Cart", retry=LATE_RETRY)
+class Cart(Durable):
+    items: list[str] = []  # noqa: RUF012 - Durable copies the default
+
+    async def add(self, item: str) -> int:
+        self.items.append(f"{item} on {RELEASE}")
+        return len(self.items)
+
+    async def add_on_retry(self, item: str) -> None:
+        record("turn")
+        if IS_OLD:
+            raise ValueError(item)
+        await self.add(item)
+
+    async def add_later(self, item: str) -> None:
+        self.after(DELAY_S, self.add, item)
+
+    async def order(self, item: str) -> None:
+        await self.ctx.submit(slow.call(item), self.add, self.failed)
+
+    async def failed(self, failure: TaskFailure) -> None:
+        self.items.append("failed")
+
+    @query
+    async def read(self) -> list[str]:
+        return self.items
+
+
+@cams.task(name="greet")
+async def greet(text: str) -> str:
+    return record(text)
+
+
+@cams.task(name="hold", cpu=0.1)
+async def hold(text: str) -> str:
+    """Run until the file `release` exists."""
+    line = record(text)
+    while not Path("release").exists():  # noqa: ASYNC110, ASYNC240
+        await asyncio.sleep(0.05)
+    return line
+
+
+@cams.task(name="flip")
+async def flip(source: File) -> File:
+    return File.from_bytes(source.path.read_bytes()[::-1], source.name)
+
+
+@cams.task(name="jam")
+async def jam() -> None:
+    raise OSError("the shutter is jammed")
+
+
+# The next tasks are too large for the site, so they are always offloaded.
+
+
+@cams.task(name="detect", offload=True, memory_mb=4000, cpu=0.1)
+async def detect(source: File) -> File:
+    return File.from_bytes(source.path.read_bytes()[::-1], source.name)
+
+
+@cams.task(name="train", offload=True, memory_mb=4000, cpu=0.1)
+async def train() -> str:
+    line = record("training")
+    await block_if_old()
+    return line
+
+
+@cams.task(name="notify", offload=True, memory_mb=4000, cpu=0.1)
+async def notify(text: str) -> str:
+    await greet.submit(text)
+    return "sent"
