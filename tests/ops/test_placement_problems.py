@@ -52,6 +52,17 @@ def test_queue_with_idle_eligible_worker_is_reported_as_having_no_worker():
     assert with_queue("work.lab.light@edge1", 3, 0, worker(running=0)) == [Mentions("no_worker", "MODULE:lab")]
 
 
+@pytest.mark.parametrize(
+    ("queue", "command"),
+    [
+        ("work.celery.light@mail", "fogactors worker --celery APP -Q mail"),
+        ("work.celery.heavy", "fogactors worker --celery APP --tier heavy"),
+    ],
+)
+def test_status_suggests_celery_options_for_celery_tasks(queue, command):
+    assert with_queue(queue, 3, 0) == [Mentions(command)]
+
+
 def test_task_too_large_for_one_worker_is_reported_unless_another_fits():
     small = worker(too_large={"train": (1, 8000)})
     assert told(processes=(small,)) == [Mentions("no_eligible_worker", "train", "8000 MiB")]

@@ -11,6 +11,8 @@ from typing import Any, Final, Literal, get_args
 
 from msgspec import Struct
 
+from fogactors.runtime.discovery import CELERY
+
 CriticalCode = Literal[
     # Certificates and incomplete checks
     "certificate_expired",
@@ -188,4 +190,6 @@ class Problem(Struct, frozen=True):
 
 def service_command(service: str) -> str:
     """Return the command that starts a worker of a service."""
+    if service == CELERY:
+        return "fogactors worker --celery APP"
     return shlex.join(["fogactors", "worker", f"MODULE:{service}"])

@@ -14,6 +14,7 @@ from fogactors.ops.problems.codes import NEAR, Problem, service_command
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import MIB, SystemStatus
 from fogactors.ops.topology import DeletedTopology
+from fogactors.runtime.discovery import CELERY
 from fogactors.store.damage import Damage
 from fogactors.tasks.placement import SITE_MESSAGES, Placement
 from fogactors.tasks.routes import placement_of
@@ -309,7 +310,8 @@ def _describe(least: Amount) -> str:
 def _placed_worker_command(service: str, placement: Placement) -> str:
     command = service_command(service)
     if placement.label:
-        command += f" --label {placement.label}"
+        option = "-Q" if service == CELERY else "--label"
+        command += f" {option} {placement.label}"
     return f"{command}    (on a suitable machine)"
 
 
@@ -326,7 +328,7 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     service, tier = target
     if not service:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
-    words = ["fogactors", "worker", f"MODULE:{service}"]
+    command = service_command(service)
     if tier != tiers[0]:
-        words += ["--tier", tier]
-    return shlex.join(words)  # Queue names are untrusted.
+        command += f" --tier {shlex.quote(tier)}"  # Queue names are untrusted.
+    return command
