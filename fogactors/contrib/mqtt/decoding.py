@@ -65,12 +65,12 @@ class PayloadDecoder:
 
 def parser_for(annotation: Any) -> Callable[[bytes], Any]:
     """Return a function that converts bytes to a type. Strings are plain UTF-8, and most other types are JSON."""
-    match inspect.type_info(_without_metadata(annotation)):
+    match _type_without_none(annotation):
         case inspect.BytesType():
             return bytes
         case inspect.BoolType():
-            return partial(msgspec.json.decode, type=bool, strict=False)  # Many devices send 0 and 1.
-        case inspect.StrType() | inspect.LiteralType(values=(str(), *_)):
+            return partial(msgspec.json.decode, type=annotation, strict=False)  # Many devices send 0 and 1.
+        case inspect.StrType() | inspect.UUIDType() | inspect.LiteralType(values=(str(), *_)):
             return partial(_parse_text, annotation)
         case inspect.EnumType(cls=members) if all(isinstance(member.value, str) for member in members):
             return partial(_parse_text, annotation)
@@ -86,6 +86,16 @@ def item_type(annotation: Any) -> Any:
 def is_list(annotation: Any) -> bool:
     """Return whether an annotation describes a list of any length."""
     return isinstance(inspect.type_info(_without_metadata(annotation)), inspect.ListType | inspect.AnyType)
+
+
+def _type_without_none(annotation: Any) -> inspect.Type:
+    """Describe an annotation, or the `T` of `T | None`."""
+    info = inspect.type_info(_without_metadata(annotation))
+    match info:
+        case inspect.UnionType(types=(inner, inspect.NoneType()) | (inspect.NoneType(), inner)):
+            return inner
+        case _:
+            return info
 
 
 def _without_metadata(annotation: Any) -> Any:

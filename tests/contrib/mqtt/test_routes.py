@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from enum import Enum
 from typing import Annotated, Any, Literal
+from uuid import UUID
 
 import pytest
 from msgspec import Meta, Struct
@@ -61,6 +62,10 @@ def recording_task(service: Service, annotation: Any) -> tuple[Any, list[Any]]:
         (bool, "0", False),
         (Literal["on", "off"], "on", "on"),
         (DoorState, "open", DoorState.OPEN),
+        (UUID, str(UUID(int=1)), UUID(int=1)),
+        (str | None, "roof", "roof"),
+        (bool | None, "1", True),
+        (float | None, "null", None),
         (Climate, '{"celsius": 3}', Climate(3.0)),
         (Position, '{"x": 1}', Position(1)),
         (dict[str, int], '{"a": 1}', {"a": 1}),
