@@ -295,6 +295,14 @@ def test_revoke_needs_no_result_backend(app, published):
     assert service_at(app.conf.broker_url).blocking.handle(revocation).outcome(5).state == "cancelled"
 
 
+def test_revoke_accepts_a_uuid_object(app, published):
+    task_id = uuid4()
+    app.send_task("work", task_id=str(task_id), countdown=60)
+    app.control.revoke(task_id)
+    revocation = published[0].revocations[0]
+    assert service_at(app.conf.broker_url).blocking.handle(revocation).outcome(5).state == "cancelled"
+
+
 def test_unknown_publish_option_need_not_be_serializable(app, published):
     app.send_task("work", [1], tenant=object())
     assert json.decode(published[0].args)["args"] == "[1]"
