@@ -216,6 +216,11 @@ class CeleryChannel(virtual.Channel):
             _depth = declared.message_count
         return declared
 
+    def queue_bind(self, queue: str, *args: Any, **options: Any) -> None:
+        # Replies are not routed. Each command can have a new reply queue, whose binding would stay in memory.
+        if not queue.endswith(".pidbox"):
+            super().queue_bind(queue, *args, **options)
+
     def queue_delete(self, queue: str, *_: Any, **__: Any) -> None:
         raise ConfigError(f"{SCHEME} cannot delete the queue {queue}; purge it instead")
 

@@ -303,6 +303,12 @@ def test_revoke_accepts_a_uuid_object(app, published):
     assert service_at(app.conf.broker_url).blocking.handle(revocation).outcome(5).state == "cancelled"
 
 
+def test_command_leaves_no_binding_in_the_client(app, published):
+    with app.connection_for_write() as connection:
+        app.control.ping(timeout=0.01, connection=connection)
+        assert not connection.transport.state.bindings
+
+
 def test_unknown_publish_option_need_not_be_serializable(app, published):
     app.send_task("work", [1], tenant=object())
     assert json.decode(published[0].args)["args"] == "[1]"
