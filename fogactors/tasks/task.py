@@ -21,6 +21,7 @@ from contextlib import suppress
 from functools import cache, cached_property
 from importlib import import_module
 from pathlib import Path
+from traceback import walk_stack
 from types import FunctionType, UnionType
 from typing import (
     TYPE_CHECKING,
@@ -955,6 +956,8 @@ def _similar_names(unknown: str, names: tuple[str, ...]) -> list[str]:
 
 default_registry = Registry()
 """The registry that `@task` uses."""
+process_tasks: dict[tuple[str, str], TaskDef[..., Any]] = {}
+"""The tasks that run in a child process, by module and name. The child uses it to find a task of any service."""
 
 
 # The overloads overlap because an async function also matches the synchronous signature. Type checkers use the first
@@ -1085,6 +1088,8 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., 
     if not _NAME.fullmatch(name) or len(name.encode()) > _NAME_LIMIT:
         raise function.definition_error(f"the name must be at most {_NAME_LIMIT} bytes and contain no whitespace")
 
+    if process:
+        module = _registering_module() or module
     mode = _mode(function, module, process)
     task_class = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
     definition = task_class(function, name, module, mode, settings)
@@ -1093,7 +1098,28 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., 
         definition.soft_time_limit = _soft_time_limit(to_seconds(options.get("soft_time_limit")), definition)
     except ValueError as error:
         raise function.definition_error(str(error)) from None
+    if process:
+        _add_process_task(definition)
     return definition
+
+
+def _add_process_task(definition: TaskDef[..., Any]) -> None:
+    existing = process_tasks.get((definition.module, definition.name))
+    if existing is not None and existing.qualname != definition.qualname:
+        raise TaskDefinitionError(
+            f"task {definition.name}: {existing.qualname} in {existing.module} already runs in a child process under "
+            f"this name; give {definition.qualname} a different name with @task(name=...)",
+            code="duplicate",
+        )
+    process_tasks[definition.module, definition.name] = definition
+
+
+def _registering_module() -> str | None:
+    """Return the module whose import defines a task. It may have imported the task's function from another module."""
+    for frame, _ in walk_stack(None):
+        if frame.f_code.co_name == "<module>":
+            return _import_name(frame.f_globals.get("__name__", ""))
+    return None
 
 
 def _mode(function: Function, module: str, process: bool) -> Mode:

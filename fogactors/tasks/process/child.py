@@ -67,7 +67,7 @@ from fogactors.tasks.process.setup import fork_safe
 from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
-from fogactors.tasks.task import Outline, Registry, TaskDef
+from fogactors.tasks.task import Outline, Registry, TaskDef, process_tasks
 from fogactors.tasks.unawaited import AwaitCheck
 from fogactors.util.clock import utc_now
 from fogactors.util.tracing import join
@@ -377,10 +377,10 @@ def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:
 
 @cache
 def _find(module: str, name: str) -> TaskDef[..., Any]:
-    # Search the module instead of the default registry, because the task may belong to another registry.
-    for value in vars(import_module(module)).values():
-        if isinstance(value, TaskDef) and value.name == name:
-            return cast("TaskDef[..., Any]", value)
+    variables = vars(import_module(module))
+    if definition := process_tasks.get((module, name)):
+        return definition
+    for value in variables.values():
         if isinstance(value, Registry) and name in value:  # An adapter defines its tasks at run time.
             return value.get(name)
     raise UnknownTask(f"module {module!r} has no task named {name!r}")

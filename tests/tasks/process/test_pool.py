@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import msgspec
 import psutil
 import pytest
 
-from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.errors import ChildCrashed, StartFailed, TaskDefinitionError, TaskError, TimeLimitExceeded
 from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.process.forked import PermitDeadline, current_deadline
 from fogactors.tasks.process.frames import Done, Failed, Outcome
@@ -182,6 +183,33 @@ async def test_child_can_import_same_modules_as_parent(tmp_path: Path, monkeypat
     monkeypatch.setenv("PYTHONPATH", "/mine")
     async with ProcessPool(1) as pool:
         assert await pool.run("only_here", "only_here.path", b"{}", timeout=5) == Done(b'"/mine"')
+
+
+async def test_child_finds_task_whose_function_is_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "plain_library.py").write_text("def double(number: int) -> int:\n    return 2 * number\n")
+    (tmp_path / "wrapping_app.py").write_text(
+        "from fogactors import Service\n"
+        "from plain_library import double\n"
+        "TASKS = [Service('wrapping').task(process=True)(double)]\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    [double] = import_module("wrapping_app").TASKS
+    async with ProcessPool(1) as pool:
+        outcome = await pool.run(double.module, double.name, b'{"number": 4}', timeout=20)
+    assert outcome == Done(b"8")
+
+
+async def test_functions_of_one_module_cannot_share_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "two_services.py").write_text(
+        "from fogactors import Service\n"
+        "@Service('photos').task(name='resize', process=True)\n"
+        "def resize_photo() -> None: ...\n"
+        "@Service('videos').task(name='resize', process=True)\n"
+        "def resize_video() -> None: ...\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    with raises(TaskDefinitionError, "resize_photo", "resize_video"):
+        import_module("two_services")
 
 
 async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
