@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check lint docs test test-smoke test-system test-python test-lowest test-compatibility test-full simulate
+.PHONY: check lint docs test test-smoke test-system test-python test-lowest test-compatibility test-full simulate soak
 .PHONY: test-deploy test-kubernetes test-arm64
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
@@ -162,6 +162,9 @@ endif
 
 simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate ARGS="--seeds 1000"
 	@$(PY) -m tests.simulation $(ARGS)
+
+soak: $(DEV) ## Run every feature together under faults for an hour (requires root), e.g. make soak ARGS=rabbitmq
+	@$(PY) -m bench.soak $(ARGS)
 
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
 	@$(call on-python,$(VERSION)) $(ARGS)
