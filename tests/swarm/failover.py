@@ -41,7 +41,7 @@ The long waits affect tasks that a broker was delivering when it failed. The oth
 [requeue these tasks](cluster.md#network-partitions) only after they have detected the failure. If a worker had already
 run such a task and Redis is also down, the task runs twice.
 
-These partial failures were measured at 20 tasks per second, on three brokers without Swarm:
+These partial failures were measured with version 0.4 at 20 tasks per second, on three brokers without Swarm:
 
 | Event | Pause in task processing | Repair |
 |---|---|---|
@@ -77,9 +77,9 @@ four hosts. The tables omit earlier runs on a machine that was about half as fas
 of the CPU time. On that machine, a killed broker recovered in 43 to 79 s (target: 45 s), a broker that lost its volume
 recovered in 131 to 167 s (target: 90 or 120 s), and three rolling updates were stopped or timed out.
 
-The runs at 20 tasks per second use three brokers in separate network namespaces, and one worker. The runs at 30 tasks
-per second follow the guides for routine procedures. Both kinds use the development version after 0.3.0. They shared a
-slow machine with other tests, so their durations are longer than on an idle machine.
+The runs at 20 and 30 tasks per second used a development version of 0.4. Those with TLS follow the guides for routine
+procedures. The others use three brokers in separate network namespaces, and one worker. Both kinds shared a slow
+machine with other tests, so their durations are longer than on an idle machine.
 
 In one older run of the host failure scenario, every task ran, but the client read none of the results within three
 minutes. The cause is unknown, and twenty later runs did not reproduce the problem. If it recurs, the test prints the
@@ -227,8 +227,8 @@ _SECTIONS = {
     "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
     "new passwords": (
         "Password rotation",
-        "`fogactors deploy up` [replaces the passwords](../howto/rotate-password.md) of five users. Runs at 30 tasks "
-        "per second also replace those of the Redis administrator and of `submitter`, while the application logs in as "
+        "`fogactors deploy up` [replaces the passwords](../howto/rotate-password.md) of five users. The run with TLS "
+        "also replaces those of the Redis administrator and of `submitter`, while the application logs in as "
         "`submitter2`.",
     ),
     "certificate renewed": (
