@@ -189,6 +189,7 @@ engine = create_engine(f"sqlite:///{FOLDER / 'outbox.db'}", connect_args={"timeo
 metadata = MetaData()
 outbox = Outbox(hub, engine, metadata)
 metadata.create_all(engine)
+engine.dispose()  # With an open connection, each child process would have to import this module separately.
 
 # -- only at the sites
 

@@ -40,6 +40,7 @@ SETTINGS = {
 HUB = "bench.soak.app:hub"
 SITE = "bench.soak.app:site"
 CELERY = ("--celery", "bench.soak.celery_app")
+CENTER_SIZE = ("--cpu", "4", "--concurrency", "32", "--processes", "2")
 SITE_CODE = "from bench.soak.app import site\n"
 
 
@@ -226,7 +227,7 @@ async def deploy(center: str, folder: Path) -> AsyncIterator[Deployment]:
 async def _start_up(deployment: Deployment, folder: Path, stack: AsyncExitStack) -> None:
     machine = stack.enter_context(Machine(folder / "center", _embedded_services()).mounted())
     deployment.machines["center"] = machine
-    options = ("--data", "disk/data", "--listen", machine.services.address, "--cpu", "4", "--processes", "2")
+    options = ("--data", "disk/data", "--listen", machine.services.address, *CENTER_SIZE)
     await deployment.add_program("center", machine, "up", HUB, SITE, *CELERY, *options, ready="worker-site is up")
 
 
@@ -243,7 +244,7 @@ async def _start_rabbitmq(deployment: Deployment, folder: Path, stack: AsyncExit
     payloads.mkdir()
     await machine.check_output("topology", "apply")
     await deployment.add_program("reaper", machine, "run", "dlq-reaper")
-    await deployment.add_program("center", machine, "worker", HUB, "--cpu", "4", "--processes", "2")
+    await deployment.add_program("center", machine, "worker", HUB, *CENTER_SIZE)
     await deployment.add_program("offloading", machine, "worker", SITE, "--cpu", "4", "--processes", "1")
     await deployment.add_program("celery", machine, "worker", *CELERY, "--concurrency", "2", "--processes", "1")
 
