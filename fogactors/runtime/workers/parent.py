@@ -461,6 +461,9 @@ class Workers:
             is_shutdown = self._stopping.event.is_set() and not self._is_reloading
             if is_shutdown and self._stopping.code == 0 and code != -signal.SIGTERM:
                 self._stopping.code = code if code >= 0 else EXIT_STUCK
+                if actor.has_killed and code == -signal.SIGKILL:
+                    text = f"worker process {process.pid} was killed, because it did not stop within {self._stop_s:g} s"
+                    print(f"fogactors: {text}; unfinished tasks will be redelivered", file=sys.stderr)
             return
 
         is_stuck = code == EXIT_STUCK or actor.has_killed

@@ -421,6 +421,15 @@ async def test_frozen_process_is_reported_and_does_not_stop_its_sibling(app: App
     await app.wait_for_status(f"(PID {frozen}) is frozen", is_reported=False)
 
 
+async def test_shutdown_names_the_process_that_it_kills(app: App):
+    worker = await app.worker("--processes", "1", EXECUTOR__DRAIN_S="0.5", SHUTDOWN__TIMEOUT_S="2")
+    [pid] = await app.pids(1)
+    os.kill(pid, signal.SIGSTOP)
+    done = await worker.stop()
+    assert done.code == 5
+    assert f"worker process {pid} was killed" in done.err
+
+
 async def test_status_reports_a_process_that_keeps_failing_to_start(app: App):
     worker = await app.worker("--processes", "1")
     [pid] = await app.pids(1)
