@@ -28,6 +28,7 @@ import errno
 import hashlib
 import math
 import os
+import re
 import tempfile
 import threading
 from collections import Counter
@@ -65,12 +66,15 @@ UNLIMITED: Final = ExitStack()
 """The disk permit that all tasks share while space is plentiful."""
 ENTRY_BYTES: Final = 16_384
 """The disk space that an entry is assumed to need in addition to its files."""
+HEADROOM_DIVISOR: Final = 8
+"""A trim leaves the cache's limit divided by this number free, so that the next write does not cause another trim."""
 SEALED_AT: Final = 946_684_800
 """The modification time of a complete copy, as a Unix timestamp. Every file system can represent it exactly."""
 REHASHED_BYTES: Final = 16 << 20
 """The size up to which a file is hashed again to detect a change. For a larger file, its `stamp` is sufficient, because
 hashing it has taken longer than a tick of the file system's clock."""
 _ID_CHARS: Final = 32
+_ENTRY_NAME: Final = re.compile(f"[0-9a-f]{{{_ID_CHARS}}}")
 _HASH_THREADS: Final = 4
 _CHUNK_BYTES: Final = 1 << 20
 _WRITE_BYTES: Final = 256 << 10
@@ -130,6 +134,11 @@ def is_sealed(path: Path, size: int, *, follow_symlinks: bool = False) -> bool:
     return info.st_size == size and info.st_mtime == SEALED_AT
 
 
+def with_headroom(limit: int) -> int:
+    """Return the size in bytes to which a cache with this limit is trimmed."""
+    return limit - math.ceil(limit / HEADROOM_DIVISOR)
+
+
 def local_cache() -> Cache:
     """Return the cache in `FOGACTORS_CACHE_DIR`, the user's cache directory, or else the temporary directory."""
     default = os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "fogactors", "payloads")  # noqa: PTH118
@@ -171,6 +180,8 @@ class Cache:
         self._mutex = threading.RLock()  # The garbage collector may release a pin while the mutex is held.
         self._pins: Counter[str] = Counter()
         self._claims: set[str] = set()
+        # On a full disk, every writing thread trims the cache. Concurrent listings would multiply the memory usage.
+        self._trimming = threading.Lock()
 
     def entry(self, payload_id: str, lease_s: float = 0.0) -> Path:
         """Create a payload's directory if necessary, mark it as used, and return it."""
@@ -412,28 +423,39 @@ class Cache:
             budget: The size in bytes that the remaining entries may have if disk space is plentiful.
             needed: The number of bytes that are about to be written to the disk.
         """
-        now = time()
-        entries: list[tuple[float, int, Path]] = []
-        for path in self.root.glob("[0-9a-f]" * _ID_CHARS + "*"):
-            with suppress(OSError):
-                used = path.stat().st_mtime
-                if used > now + 2 * LEASE_S:  # No lease is this long, so the clock has been set back.
-                    used = 0.0
-                entries.append((used, _size_of(path), path))
+        with self._trimming:
+            now = time()
+            entries = self._list_entries(now)
+            total = sum(size for _, size, _ in entries)
+            for used, size, name in entries:
+                # Measure the disk each time, because removing a link may not free any space.
+                spare = self.spare_bytes() - needed
+                if used <= now:
+                    may_remove = total > min(budget, with_headroom(spare)) or used < now - MAX_IDLE_S
+                else:
+                    may_remove = needed > 0 and spare < 0 and used < now + LEASE_S - FIRM_LEASE_S
+                if not may_remove:
+                    break
+                if self._remove(self.root / name, used):
+                    total -= size
+            return total
 
-        total = sum(size for _, size, _ in entries)
-        for used, size, path in sorted(entries):
-            # Measure the disk each time, because removing a link may not free any space.
-            spare = self.spare_bytes() - needed
-            if used <= now:
-                may_remove = total > min(budget, spare) or used < now - MAX_IDLE_S
-            else:
-                may_remove = needed > 0 and spare < 0 and used < now + LEASE_S - FIRM_LEASE_S
-            if not may_remove:
-                break
-            if self._remove(path, used):
-                total -= size
-        return total
+    def _list_entries(self, now: float) -> list[tuple[float, int, str]]:
+        """Return the time of last use, the size and the name of each entry, starting with the oldest.
+
+        A cache can have 100,000 entries, and a `Path` takes several times as much memory as a name.
+        """
+        entries: list[tuple[float, int, str]] = []
+        with suppress(FileNotFoundError, PermissionError), os.scandir(self.root) as children:
+            for child in children:
+                if not _ENTRY_NAME.match(child.name):
+                    continue
+                with suppress(OSError):
+                    used = child.stat().st_mtime
+                    if used > now + 2 * LEASE_S:  # No lease is this long, so the clock has been set back.
+                        used = 0.0
+                    entries.append((used, _size_of(child.path), child.name))
+        return sorted(entries)
 
     def _remove(self, path: Path, used: float) -> bool:
         payload_id = path.name[:_ID_CHARS]
@@ -472,7 +494,7 @@ class Pin:
             self._cache.pin(self._id, -1)
 
 
-def _size_of(entry: Path) -> int:
+def _size_of(entry: str) -> int:
     sizes: dict[int, int] = {}
     for parent, _, names in os.walk(entry):
         for name in names:

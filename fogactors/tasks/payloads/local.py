@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from fogactors.errors import StoreError, StoreFull
 from fogactors.tasks.payloads.backends import DATA, run_local
-from fogactors.tasks.payloads.cache import content_id, is_sealed, local_cache
+from fogactors.tasks.payloads.cache import content_id, is_sealed, local_cache, with_headroom
 from fogactors.tasks.payloads.file import reuse_snapshot
 from fogactors.tasks.payloads.index import PayloadIndex, StoredCopy
 from fogactors.tasks.payloads.private import AttemptDirectory, current_directory, find_abandoned, remove_abandoned
@@ -26,8 +26,6 @@ MIN_CHANGE_BYTES: Final = 256 << 10
 """The smallest decrease in free disk space that causes the cache to be measured again."""
 TRIM_AFTER_DIVISOR: Final = 16
 """The cache is trimmed whenever a process has added its budget divided by this number."""
-HEADROOM_DIVISOR: Final = 8
-"""A trim leaves the budget divided by this number free, so that the next write does not cause another trim."""
 
 
 class CacheKeeper:
@@ -93,7 +91,7 @@ class CacheKeeper:
         self._size = 0
         self._added = 0
         await run_local(math.inf, cache.remove_transient)
-        target = self._budget - math.ceil(self._budget / HEADROOM_DIVISOR)
+        target = with_headroom(self._budget)
         kept_bytes = await run_local(math.inf, cache.trim, max(0, target - new_bytes))
         self._size = new_bytes + kept_bytes
         self._peak_spare = cache.spare_bytes()

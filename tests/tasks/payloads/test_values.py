@@ -3,11 +3,15 @@
 import base64
 import io
 import json
+import math
 import os
 import tempfile
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -18,10 +22,11 @@ from numpy.typing import NDArray
 from fogactors import ConfigError, Durable, File, PayloadLost, TaskArgumentError
 from fogactors.tasks.payloads.cache import REHASHED_BYTES, Pin, local_cache
 from fogactors.tasks.payloads.file import locate
+from fogactors.tasks.payloads.local import CacheKeeper
 from fogactors.tasks.payloads.references import Reference, describe, find_references, has_references
 from fogactors.tasks.payloads.values import fit, inflate, shrink
 from fogactors.wire.calls import from_json, to_json
-from tests.tasks.payloads.support import MIB, data
+from tests.tasks.payloads.support import MIB, data, limit_disk
 
 BASE64 = base64.b64encode(data(0.05)).decode()
 LONG = (BASE64, f'"{BASE64}', BASE64[:-2] + "B=", f"\\{BASE64}", "A" * 70_001)
@@ -231,6 +236,35 @@ def test_trim_removes_the_least_recently_used_entries():
         os.utime(cache.root / each.id, (used, used))
     cache.trim(int(2.5 * MIB))
     assert [cache.find(each) is not None for each in references] == [True, False, False, True]
+
+
+@pytest.mark.expensive
+def test_concurrent_trims_do_not_multiply_memory_usage():
+    cache = local_cache()
+    count = 1000
+    for number in range(count):
+        cache.entry(f"{number:032x}")
+    tracemalloc.start()
+    try:
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(cache.trim, [math.inf] * 8))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 500 * count
+
+
+@pytest.mark.asyncio
+async def test_cache_on_a_small_disk_is_not_measured_after_every_write(monkeypatch):
+    cache = local_cache()
+    limit_disk(monkeypatch, cache.root, 4)
+    monkeypatch.setattr(cache, "trim", Mock(wraps=cache.trim))
+    keeper = CacheKeeper(budget=2048 * MIB)
+    for seed in range(60):
+        reference = cache.add("bytes", data(0.05, seed))
+        cache.end_lease(reference.id)
+        await keeper.count(reference.size)
+    assert cache.trim.call_count < 20
 
 
 def test_trim_keeps_entries_that_are_in_use_or_not_uploaded():
