@@ -44,7 +44,7 @@ def ran(op: str, task: str, value: str = "", since: float = 10, until: float = 1
 
 def samples(earlier_mib: float, later_mib: float) -> list[Sample]:
     sample = Sample("center", memory_mib=earlier_mib, descriptors=50, disk_mib=10, at=HEALED_AT - checks.WINDOW_S - 1)
-    return [sample, replace(sample, memory_mib=later_mib, at=HEALED_AT - 1)]
+    return [sample, replace(sample, memory_mib=later_mib, at=HEALED_AT - 1)] * 2
 
 
 OVERLAP = [ran("a", "exclusive", "key", since=10, until=12), ran("b", "exclusive", "key", since=11, until=13)]

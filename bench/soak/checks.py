@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import pairwise
-from statistics import median
+from statistics import quantiles
 
 from bench.soak.ledger import (
     DELAY_S,
@@ -33,8 +33,8 @@ LEASE_S = 15
 """How long after a fault a permit for `at_once` may still be affected by it."""
 WINDOW_S = 600
 """The length of the two final periods whose resource usage is compared."""
-MAX_GROWTH = 1.05
-SLACK = {"memory_mib": 5, "descriptors": 5, "disk_mib": 5}
+MAX_GROWTH = 1.025
+SLACK = {"memory_mib": 2, "descriptors": 2, "disk_mib": 2}
 
 Check = Callable[[Ledger], Iterator[str]]
 
@@ -215,10 +215,14 @@ def no_due_time_is_missed(ledger: Ledger) -> Iterator[str]:
 
 
 def resources_level_off(ledger: Ledger) -> Iterator[str]:
+    """Compare the upper quartile of one period with the lower quartile of the next, because usage fluctuates.
+
+    This detects steady growth of more than about 5% per period.
+    """
     for name, (earlier, later) in final_windows(ledger).items():
         for resource, slack in SLACK.items():
-            before = median(getattr(sample, resource) for sample in earlier)
-            after = median(getattr(sample, resource) for sample in later)
+            _, _, before = quantiles(getattr(sample, resource) for sample in earlier)
+            after, _, _ = quantiles(getattr(sample, resource) for sample in later)
             if after > MAX_GROWTH * before + slack:
                 yield f"{resource} of {name} grew from {before:.0f} to {after:.0f}"
 

@@ -35,6 +35,7 @@ SETTINGS = {
     "UP__PASSWORD": PASSWORD,
     # With the default retention, the store and the disks would still be filling at the end of the test.
     "HISTORY__MAX_MB": "4",
+    "PAYLOADS__CACHE_MB": "48",
     "STORE__RESULT_TTL_S": "300",
 }
 HUB = "bench.soak.app:hub"
@@ -232,8 +233,9 @@ async def _start_up(deployment: Deployment, folder: Path, stack: AsyncExitStack)
 
 
 async def _start_rabbitmq(deployment: Deployment, folder: Path, stack: AsyncExitStack) -> None:
-    # Sites accept releases only over TLS.
-    broker = await stack.enter_async_context(TlsRabbitMQ(make_authority(folder, "ca")))
+    # Sites accept releases only over TLS. A write-ahead log of the default size would take half an hour to fill.
+    broker = TlsRabbitMQ(make_authority(folder, "ca"), settings={"raft.wal_max_size_bytes": str(32 * MIB)})
+    await stack.enter_async_context(broker)
     store = await stack.enter_async_context(RedisServer(config={"appendfsync": "always", "maxmemory": "128mb"}))
     deployment.servers += [ServerProcess("rabbitmq", broker), ServerProcess("redis", store)]
 
