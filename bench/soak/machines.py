@@ -18,6 +18,7 @@ import psutil
 from bench.soak.ledger import Sample, Unexpected, record
 from tests.services import Mosquitto, RedisServer
 from tests.services.server import Server, free_ports
+from tests.support.cache import ROOT
 from tests.support.fog import Command, Done, Fog, Services
 from tests.support.proxy import Link, TcpProxy
 from tests.support.tls import TlsRabbitMQ, make_authority
@@ -42,6 +43,8 @@ HUB = "bench.soak.app:hub"
 SITE = "bench.soak.app:site"
 CELERY = ("--celery", "bench.soak.celery_app")
 CENTER_SIZE = ("--cpu", "4", "--concurrency", "32", "--processes", "2")
+BROKER_CONFIG = (ROOT / "images/rabbitmq/advanced.config").read_text()
+"""The settings of our broker image. Its write-ahead log is small enough to fill several times during the test."""
 SITE_CODE = "from bench.soak.app import site\n"
 
 
@@ -233,8 +236,7 @@ async def _start_up(deployment: Deployment, folder: Path, stack: AsyncExitStack)
 
 
 async def _start_rabbitmq(deployment: Deployment, folder: Path, stack: AsyncExitStack) -> None:
-    # Sites accept releases only over TLS. A write-ahead log of the default size would take half an hour to fill.
-    broker = TlsRabbitMQ(make_authority(folder, "ca"), settings={"raft.wal_max_size_bytes": str(32 * MIB)})
+    broker = TlsRabbitMQ(make_authority(folder, "ca"), advanced=BROKER_CONFIG)  # Sites accept releases only over TLS.
     await stack.enter_async_context(broker)
     store = await stack.enter_async_context(RedisServer(config={"appendfsync": "always", "maxmemory": "128mb"}))
     deployment.servers += [ServerProcess("rabbitmq", broker), ServerProcess("redis", store)]
