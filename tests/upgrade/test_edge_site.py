@@ -153,7 +153,7 @@ class SiteTests:
         assert await edge.site.call("add_item", "asked", "tea") == 1
 
     async def test_site_cancels_a_central_task(self, edge: Edge):
-        task_id = await edge.site.submit("echo", "cancelled", delay_s=5)
+        task_id = await edge.site.submit("echo", "cancelled", delay_s=120)
         await edge.site.call("cancel", "shop", task_id)
         assert await edge.site.call("state", "shop", task_id) == "cancelled"
 
