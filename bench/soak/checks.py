@@ -28,7 +28,10 @@ from bench.soak.ledger import (
     digest,
 )
 
-CLOCK_TOLERANCE_S = 1.0
+EARLY_START_S = 1.0
+"""The documented time by which a delayed task may start early."""
+CLOCK_ERROR_S = 0.2
+"""The error in a site's estimate of the center's clock, which it measures over a busy uplink."""
 LEASE_S = 15
 """How long after a fault a permit for `at_once` may still be affected by it."""
 WINDOW_S = 600
@@ -121,8 +124,8 @@ def rollbacks_create_no_task(ledger: Ledger) -> Iterator[str]:
 def delays_are_respected(ledger: Ledger) -> Iterator[str]:
     submitted = {operation.op: operation.since for operation in ledger[Confirmed]}
     for run in _runs_of(ledger, "delayed"):
-        if run.since < submitted[run.op] + DELAY_S - CLOCK_TOLERANCE_S:
-            yield f"{run.op} ran after {run.since - submitted[run.op]:.1f} s"
+        if run.since < submitted[run.op] + DELAY_S - EARLY_START_S - CLOCK_ERROR_S:
+            yield f"{run.op} ran after {run.since - submitted[run.op]:.3f} s"
 
 
 def at_once_is_respected(ledger: Ledger) -> Iterator[str]:
