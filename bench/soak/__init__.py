@@ -3,7 +3,7 @@
 | Module | Purpose |
 |---|---|
 | `app`, `celery_app` | The application under test |
-| `client` | The operations, which one process on each machine sends |
+| `client` | The operations, which are sent by one client process on each machine |
 | `machines` | The processes, their small disks and their links |
 | `faults` | The faults, and the order in which they are injected |
 | `ledger` | The file in which every process records what it has done and seen |

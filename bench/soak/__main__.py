@@ -2,9 +2,10 @@
 
     make soak ARGS="rabbitmq --minutes 60"
 
-The test first measures how many operations per second the deployment can finish, and then sends half that rate while it
-injects faults and deploys a release to the sites. It exits with code 1 if anything is lost or corrupted, if a backlog
-remains, or if memory, descriptors or disk use keep growing. The ledger and the logs stay in `build/soak`.
+The test first measures how many operations per second the deployment can finish, and then runs at half that rate while
+it injects faults and deploys a release to the sites. It exits with code 1 if anything is lost or corrupted, if a
+backlog remains, or if memory, file descriptor or disk usage keeps growing. The ledger and the logs are saved in
+`build/soak`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Soak:
         self._clients: list[Program] = []
 
     async def run(self, minutes: float) -> list[str]:
-        """Return the violations."""
+        """Run the test, and return the violations."""
         seconds = 60 * minutes
         capacity = await self._measure_capacity()
         print(f"The capacity is {capacity:.0f} operations per second. Sending {capacity / 2:.0f}.", flush=True)
@@ -143,7 +144,7 @@ class Soak:
                 yield f"{name} does not run the release: {done.out}{done.err}"
 
     async def _wait_for_recovery(self) -> list[str]:
-        """Wait until all work has finished, and return what is still unfinished at the deadline."""
+        """Wait until all work has finished, and return any violations that remain at the deadline."""
         started_at = anyio.current_time()
         while True:
             found = checks.violations(self._read_ledger(), checks.LIVENESS)

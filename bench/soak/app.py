@@ -68,7 +68,7 @@ def in_process(op: str, file: File) -> File:
 
 
 async def stepped(op: str, ctx: Context = Context()) -> bytes:
-    """Fail once, after a step whose result differs each time that it runs."""
+    """Fail once, after a step whose result differs on every run."""
 
     async def draw() -> str:
         return uuid4().hex

@@ -33,7 +33,7 @@ EARLY_START_S = 1.0
 CLOCK_ERROR_S = 0.2
 """The error in a site's estimate of the center's clock, which it measures over a busy uplink."""
 LEASE_S = 15
-"""How long after a fault a permit for `at_once` may still be affected by it."""
+"""The number of seconds for which a fault can still affect an `at_once` permit after the fault is over."""
 WINDOW_S = 600
 """The length of the two final periods whose resource usage is compared."""
 MAX_GROWTH = 1.025
@@ -69,7 +69,7 @@ STATES = {
     "frame": ("TaskReplaced", "TaskExpired", "succeeded"),
     "replayed": ("TaskFailed",),
 }
-"""The allowed outcomes of the kinds that do not always succeed."""
+"""The allowed outcomes for the kinds of operations that do not always succeed."""
 EFFECTS: dict[str, tuple[str, Callable[[str], str]]] = {
     "event": ("handle", _data),
     "offloaded": ("handle", _file),
@@ -140,7 +140,7 @@ def at_once_is_respected(ledger: Ledger) -> Iterator[str]:
 
 
 def _may_have_lost_permit(ledger: Ledger, run: Ran) -> bool:
-    """Return whether the run's machine was frozen. Its child process then continues until the worker has noticed."""
+    """Return whether the run's machine was frozen. A child process keeps running until its worker detects that."""
     return any(
         (fault.kind, fault.target) == ("freeze", run.machine) and fault.since < run.at < fault.at + LEASE_S
         for fault in ledger[Fault]

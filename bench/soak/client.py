@@ -2,7 +2,7 @@
 
     python -m bench.soak.client PHASE SECONDS [RATE]
 
-Without a rate, the client sends as many operations as the system finishes, and prints that rate per second.
+Without a rate, the client sends operations as fast as the system finishes them, and prints the number per second.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from fogactors import File, chain, errors, gather
 SITES = ("north", "south")
 RESULT_TIMEOUT_S = 900
 IN_FLIGHT = 60
-"""The number of concurrent operations that saturates the system, although many of them mostly wait."""
+"""The number of concurrent operations that saturates the system, even though many spend most of their time waiting."""
 KEYS = 10
 CANCELLABLE_S = 8
 REJECTIONS = (
@@ -45,7 +45,7 @@ REJECTIONS = (
     errors.NoSuchService,
     OperationalError,
 )
-"""The documented errors of an operation during a fault."""
+"""The documented errors that an operation can raise during a fault."""
 
 mqtt = Client(CallbackAPIVersion.VERSION2)
 
@@ -234,7 +234,7 @@ async def _read_result(handle: Any, returns: Any) -> bytes:
 
 
 async def _retry(action: Callable[[], Awaitable[Any]]) -> Any:
-    """Repeat an action that is safe to repeat until the servers are available."""
+    """Retry an idempotent action until the servers are available."""
     with anyio.fail_after(2 * RESULT_TIMEOUT_S):
         while True:
             with suppress(errors.BusError, errors.StoreError):

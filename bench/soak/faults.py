@@ -60,7 +60,7 @@ async def throttle(process: Process, seconds: float) -> None:
 
 
 async def fill_disk(machine: Machine, seconds: float) -> None:
-    """Let another program take all the free space."""
+    """Fill the disk, as another program might."""
     filler = machine.disk / "filler"
     with filler.open("wb") as file:
         while free := shutil.disk_usage(machine.disk).free:
@@ -121,7 +121,7 @@ class Injector:
         self._injections = list(self._list_injections(deployment))
 
     async def run(self, seconds: float) -> None:
-        """Inject faults for a time, and return when the last one is over.
+        """Inject faults for `seconds`, and return when the last one is over.
 
         No process is replaced in the second half of that time, because a restart would hide a leak.
         """

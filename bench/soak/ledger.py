@@ -55,7 +55,7 @@ class Finished(Entry):
 
 
 class Ran(Entry):
-    """A task or a handler ran from `since` until `at`. `value` is something that it has seen or decided."""
+    """A task or a handler ran from `since` until `at`. `value` is data that it received or generated."""
 
     op: str
     task: str

@@ -59,7 +59,7 @@ class Process(ABC):
 
     @abstractmethod
     def disk_used(self) -> int:
-        """Return the bytes that are in use on the process's disk."""
+        """Return the number of bytes that are in use on the process's disk."""
 
     @abstractmethod
     async def start(self) -> None: ...

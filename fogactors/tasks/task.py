@@ -957,7 +957,7 @@ def _similar_names(unknown: str, names: tuple[str, ...]) -> list[str]:
 default_registry = Registry()
 """The registry that `@task` uses."""
 process_tasks: dict[tuple[str, str], TaskDef[..., Any]] = {}
-"""The tasks that run in a child process, by module and name. The child uses it to find a task of any service."""
+"""The tasks that run in a child process, by module and name. The child looks up the tasks of every service here."""
 
 
 # The overloads overlap because an async function also matches the synchronous signature. Type checkers use the first
@@ -1115,7 +1115,7 @@ def _add_process_task(definition: TaskDef[..., Any]) -> None:
 
 
 def _registering_module() -> str | None:
-    """Return the module whose import defines a task. It may have imported the task's function from another module."""
+    """Return the module that defines a task when it is imported. The task's function may come from another module."""
     for frame, _ in walk_stack(None):
         if frame.f_code.co_name == "<module>":
             return _import_name(frame.f_globals.get("__name__", ""))

@@ -57,7 +57,7 @@ def _revoke_by_id(service: Service, app: Any, arguments: Any) -> list[Any]:
     ids = arguments["task_id"]
     if not isinstance(ids, list):
         ids = [ids]
-    # A `UUID` and its text have different revocation IDs, and the task may have been published with either.
+    # A `UUID` and its string form have different revocation IDs, and the task may have been published with either.
     forms = list({*ids, *map(str, ids)})
     number = signal_number(arguments.get("signal")) if arguments.get("terminate") else None
     running = call(service, lambda _: _revoke(service, forms, number))

@@ -89,7 +89,7 @@ def is_list(annotation: Any) -> bool:
 
 
 def _type_without_none(annotation: Any) -> inspect.Type:
-    """Describe an annotation, or the `T` of `T | None`."""
+    """Return the type information of an annotation. For `T | None`, return that of `T`."""
     info = inspect.type_info(_without_metadata(annotation))
     match info:
         case inspect.UnionType(types=(inner, inspect.NoneType()) | (inspect.NoneType(), inner)):

@@ -67,7 +67,7 @@ UNLIMITED: Final = ExitStack()
 ENTRY_BYTES: Final = 16_384
 """The disk space that an entry is assumed to need in addition to its files."""
 HEADROOM_DIVISOR: Final = 8
-"""A trim leaves the cache's limit divided by this number free, so that the next write does not cause another trim."""
+"""The cache's limit divided by this number is left free by a trim, so that the next write does not cause another."""
 SEALED_AT: Final = 946_684_800
 """The modification time of a complete copy, as a Unix timestamp. Every file system can represent it exactly."""
 REHASHED_BYTES: Final = 16 << 20
@@ -443,7 +443,7 @@ class Cache:
     def _list_entries(self, now: float) -> list[tuple[float, int, str]]:
         """Return the time of last use, the size and the name of each entry, starting with the oldest.
 
-        A cache can have 100,000 entries, and a `Path` takes several times as much memory as a name.
+        Names are returned because a cache can have 100,000 entries, and a `Path` takes several times as much memory.
         """
         entries: list[tuple[float, int, str]] = []
         with suppress(FileNotFoundError, PermissionError), os.scandir(self.root) as children:
