@@ -62,9 +62,9 @@ def service_worker(stack: Stack, host: str) -> Iterator[None]:
 @contextmanager
 def edge_site(stack: Stack, name: str) -> Iterator[None]:
     """Enroll a site for the service in work.py, and run it outside the stack's network during the block."""
-    token = site_token(stack, "add", name, "--runs", "mixed")
+    token = stack.command("exec", "--user", "admin", "site", "add", name, "--runs", "mixed", *_address_options(stack))
     try:
-        with running_site(stack, token):
+        with running_site(stack, token.strip()):
             yield
     finally:
         run_client(stack, "site", "remove", name, user="admin", timeout=120)
@@ -72,9 +72,12 @@ def edge_site(stack: Stack, name: str) -> Iterator[None]:
 
 def site_token(stack: Stack, *command: str) -> str:
     """Run `fogactors site add` or `fogactors site rotate` with the brokers' addresses, and return the token."""
+    return run_client(stack, "site", *command, *_address_options(stack), user="admin", timeout=120).strip()
+
+
+def _address_options(stack: Stack) -> list[str]:
     hosts = enumerate(stack.broker_hosts.values(), 5671)
-    addresses = [f"--address={stack.bed.hosts[host].address}:{port}" for port, host in hosts]
-    return run_client(stack, "site", *command, *addresses, user="admin", timeout=120).strip()
+    return [f"--address={stack.bed.hosts[host].address}:{port}" for port, host in hosts]
 
 
 @contextmanager

@@ -112,6 +112,13 @@ def test_durable_actor_replies_fires_timer_and_submits_task(stack: Stack) -> Non
     assert [event for event in events if event["level"] == "error" or event["event"] == "ActorBlocked"] == []
 
 
+@pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
+def test_site_that_is_enrolled_with_deploy_exec_runs_tasks(stack: Stack) -> None:
+    submit = ("submit", "increment", "number=1", "--service", f"{LOAD_MODULES}:mixed", "--on", "south")
+    with edge_site(stack, "south"):
+        assert run_client(stack, *submit, "--timeout", "120", timeout=150).strip() == "2"
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
 def test_edge_site_reconnects_after_all_brokers_restart(stack: Stack) -> None:
