@@ -138,8 +138,10 @@ class Operation:
 
     async def replayed(self) -> None:
         """Submit a task that fails, and remove the cause. The operator replays its dead letter later."""
-        await self._finish(await self.target.broken.submit(self.op))
-        app.repair_marker(self.op).touch()
+        try:
+            await self._finish(await self.target.broken.submit(self.op))
+        finally:  # A submission that raised an error may still have arrived.
+            app.repair_marker(self.op).touch()
 
     async def event(self) -> None:
         await self.target.service.publish(self.target.event_type, (self.op, content(self.op)))

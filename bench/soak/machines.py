@@ -27,6 +27,8 @@ SITES = ("north", "south")
 MIB = 1 << 20
 DISK_MIB = {"center": 600, "north": 200, "south": 200}
 TIMEOUT_S = 300
+CERTIFICATE_DAYS = 365
+"""Long enough that `fogactors status` does not warn about the expiry."""
 PASSWORD = token_hex(12)
 NO_SERVICES = Services("", "")
 SETTINGS = {
@@ -236,7 +238,8 @@ async def _start_up(deployment: Deployment, folder: Path, stack: AsyncExitStack)
 
 
 async def _start_rabbitmq(deployment: Deployment, folder: Path, stack: AsyncExitStack) -> None:
-    broker = TlsRabbitMQ(make_authority(folder, "ca"), advanced=BROKER_CONFIG)  # Sites accept releases only over TLS.
+    authority = make_authority(folder, "ca", CERTIFICATE_DAYS)  # Sites accept releases only over TLS.
+    broker = TlsRabbitMQ(authority, advanced=BROKER_CONFIG, days=CERTIFICATE_DAYS)
     await stack.enter_async_context(broker)
     store = await stack.enter_async_context(RedisServer(config={"appendfsync": "always", "maxmemory": "128mb"}))
     deployment.servers += [ServerProcess("rabbitmq", broker), ServerProcess("redis", store)]

@@ -95,7 +95,7 @@ def copy_into(home: Path, ca: Path, name: str, days: int = 2) -> None:
 class TlsRabbitMQ(RabbitMQ):
     """A RabbitMQ server that serves AMQP and the management API only over TLS, on the usual plaintext ports."""
 
-    def __init__(self, ca: Path, version: str = "4.3", advanced: str | None = None) -> None:
+    def __init__(self, ca: Path, version: str = "4.3", advanced: str | None = None, days: int = 2) -> None:
         files = {"cacertfile": f"{HOME}/ca.pem", "certfile": f"{HOME}/cert.pem", "keyfile": f"{HOME}/key.pem"}
         verify = {"ssl_options.verify": "verify_none", "ssl_options.fail_if_no_peer_cert": "false"}
         super().__init__(
@@ -108,6 +108,7 @@ class TlsRabbitMQ(RabbitMQ):
             advanced=advanced,
         )
         self._ca = ca
+        self._days = days
 
     @property
     def management_url(self) -> str:
@@ -118,7 +119,7 @@ class TlsRabbitMQ(RabbitMQ):
 
     def write_configuration(self) -> None:
         super().write_configuration()
-        copy_into(self.home, self._ca, "rabbitmq")
+        copy_into(self.home, self._ca, "rabbitmq", self._days)
         path = self.home / "rabbitmq.conf"
         lines = [f"management.ssl.port = {self.management_port}"]
         for line in path.read_text().splitlines():
