@@ -103,7 +103,7 @@ class CeleryTask(SyncTaskDef[..., str]):
         finally:
             current_run.reset(token)
             if self.mode == "process":
-                _recycle_above(worker.app.conf.worker_max_memory_per_child, task.name)
+                _recycle_above(worker.max_child_kib, task.name)
 
         if run.next is None and state == states.SUCCESS:
             return encodable(value)
@@ -112,7 +112,7 @@ class CeleryTask(SyncTaskDef[..., str]):
         return _raise_outcome(run.next, state, value)
 
 
-def _recycle_above(limit_kib: int | None, task_name: str) -> None:
+def _recycle_above(limit_kib: int, task_name: str) -> None:
     """Ask the worker to replace this child process if its peak memory usage exceeds a limit, as Celery does."""
     if not limit_kib:
         return

@@ -70,6 +70,15 @@ def _find_app(target: str) -> Any:
     return app
 
 
+def _read_memory_limit(app: Any) -> int:
+    """Return `worker_max_memory_per_child` in KiB, or 0. A value from an environment variable is a string."""
+    value = app.conf.worker_max_memory_per_child
+    try:
+        return int(value or 0)
+    except (TypeError, ValueError):
+        raise ConfigError(f"worker_max_memory_per_child must be a number of KiB, not {value!r}") from None
+
+
 def _describe_queue(queue: Any) -> dict[str, Any]:
     """Convert a queue to the JSON that Celery's `active_queues` returns."""
     return json.loads(json.dumps(queue.as_dict(recurse=True)))
@@ -88,6 +97,7 @@ class Worker:
     Attributes:
         app: The Celery application.
         pool_cls: `prefork` or `threads`. Celery's Django integration reads this attribute.
+        max_child_kib: The peak memory usage above which a child process is replaced, or 0 for no limit.
     """
 
     def __init__(
@@ -117,12 +127,14 @@ class Worker:
         uses_processes = self.app.conf.worker_pool in ("prefork", "processes")
         default_pool = "prefork" if uses_processes else "threads"
         self.pool_cls = pool or default_pool
+        self.max_child_kib = 0
 
     def start(self) -> None:
         """Send the initialization signals, and define the tasks. The template process also calls this method."""
         options = {"queues": list(self.app.amqp.queues.consume_from), "pool": self.pool_cls}
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=options)
         signals.worker_init.send(sender=self)
+        self.max_child_kib = _read_memory_limit(self.app)  # The receivers may have changed the settings.
 
         uses: dict[str, Use] = {}
         if self.pool_cls == "prefork":

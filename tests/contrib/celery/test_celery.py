@@ -233,6 +233,19 @@ def test_integrations_can_add_headers_to_an_entry(app, published, monkeypatch: p
     assert CeleryMessage.decode(published[0].args).headers["monitor"] == "tick at 4"
 
 
+def test_memory_limit_can_be_a_numeric_string(app):
+    app.conf.worker_max_memory_per_child = "200000"
+    worker = Worker("celery_project")
+    worker.start()
+    assert worker.max_child_kib == 200_000
+
+
+def test_invalid_memory_limit_is_rejected_at_startup(app):
+    app.conf.worker_max_memory_per_child = "200MB"
+    with pytest.raises(ConfigError, match="worker_max_memory_per_child must be a number of KiB, not '200MB'"):
+        Worker("celery_project").start()
+
+
 def test_unknown_fogactors_option_is_rejected(app):
     define(app, fogactors={"memory": 1})
     with pytest.raises(ConfigError, match="task work: unknown fogactors option memory; the options are"):
