@@ -59,6 +59,11 @@ def eventually(condition):
         time.sleep(0.01)
 
 
+def count_threads():
+    """Count the threads outside AnyIO's pool, which grows whenever the outbox first polls its table."""
+    return sum(not thread.name.startswith("AnyIO") for thread in threading.enumerate())
+
+
 def run(task, *args):
     return jobs.blocking.submit(task, *args).result(TIMEOUT_S)
 
@@ -208,10 +213,10 @@ class Connections(WithService):
 
     def test_async_tasks_do_not_leak_threads(self):
         run(in_loop, "default")
-        before = threading.active_count()
+        before = count_threads()
         for _ in range(10):
             run(in_loop, "default")
-        eventually(lambda: threading.active_count() <= before)
+        eventually(lambda: count_threads() <= before)
 
     def test_caches_are_closed(self):
         assert run(use_cache) == cache.get("closed in")
