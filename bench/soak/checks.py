@@ -37,7 +37,8 @@ LEASE_S = 15
 WINDOW_S = 600
 """The length of the two final periods whose resource usage is compared."""
 MAX_GROWTH = 1.025
-SLACK = {"memory_mib": 2, "descriptors": 2, "disk_mib": 2}
+SLACK = {"memory_mib": 2, "descriptors": 8, "disk_mib": 2}
+"""The growth that is allowed in addition to `MAX_GROWTH`. A connection pool can stay larger after a fault."""
 
 Check = Callable[[Ledger], Iterator[str]]
 

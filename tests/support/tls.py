@@ -9,6 +9,7 @@ import ssl
 import subprocess
 import tempfile
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -95,7 +96,14 @@ def copy_into(home: Path, ca: Path, name: str, days: int = 2) -> None:
 class TlsRabbitMQ(RabbitMQ):
     """A RabbitMQ server that serves AMQP and the management API only over TLS, on the usual plaintext ports."""
 
-    def __init__(self, ca: Path, version: str = "4.3", advanced: str | None = None, days: int = 2) -> None:
+    def __init__(
+        self,
+        ca: Path,
+        version: str = "4.3",
+        advanced: str | None = None,
+        days: int = 2,
+        settings: Mapping[str, str] | None = None,
+    ) -> None:
         files = {"cacertfile": f"{HOME}/ca.pem", "certfile": f"{HOME}/cert.pem", "keyfile": f"{HOME}/key.pem"}
         verify = {"ssl_options.verify": "verify_none", "ssl_options.fail_if_no_peer_cert": "false"}
         super().__init__(
@@ -104,7 +112,8 @@ class TlsRabbitMQ(RabbitMQ):
                 f"{room}.{key}": value for room in ("ssl_options", "management.ssl") for key, value in files.items()
             }
             | verify
-            | {"management.ssl.ip": "127.0.0.1"},
+            | {"management.ssl.ip": "127.0.0.1"}
+            | dict(settings or {}),
             advanced=advanced,
         )
         self._ca = ca
