@@ -92,7 +92,7 @@ for operation, roles in {
     "site_names": (*READERS, "metrics-sink"),
     "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},
     "free_payloads": ("dlq-reaper", "admin", "redis-admin"),
-    "limit_backlogs": (*READERS, "dlq-reaper", "metrics-sink"),
+    "limit_backlogs": (*READERS, "dlq-reaper", "metrics-sink", "task-worker"),
     "count_waiting": (*READERS, "dlq-reaper", "metrics-sink", "task-submitter", "task-worker"),
     "use_fair_queues": (*WORKERS, *READERS),
     "listen_limits": (*WORKERS, *READERS),
