@@ -52,7 +52,7 @@ BROKER_COMPACTION = {
     "quorum_queue.segment_max_size_bytes": str(MIB // 4),
     "quorum_queue.wal_max_size_bytes": str(8 * MIB),
 }
-"""With the defaults, the broker would not compact the logs of its metadata and its quiet queues within an hour."""
+"""By default, the broker would not compact the logs of its metadata store and low-traffic queues within an hour."""
 SITE_CODE = "from bench.soak.app import site\n"
 
 
@@ -110,7 +110,8 @@ class ServerProcess(Process):
         used = 0
         for path in self._server.home.rglob("*"):
             if path.suffix == ".wal":
-                continue  # RabbitMQ empties its metadata's write-ahead log at 64 MB, which can take most of the test.
+                # RabbitMQ truncates its metadata write-ahead log at 64 MB. Filling it can take most of the test.
+                continue
             with suppress(FileNotFoundError):
                 used += path.stat().st_size
         return used
