@@ -6,7 +6,7 @@ import asyncio
 import math
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 
@@ -69,6 +69,22 @@ class _QueueState:
         return self.error is not None and (self.batches > 0 or now < self.retry_at)
 
 
+class _Taken(NamedTuple):
+    """A batch, and the state of its queue at the time when the batch was taken.
+
+    Attributes:
+        earlier: The events of the earlier batches that had not been sent.
+        sent: The batch's own event in `queue.unsent`.
+        failures: The queue's number of failures. If it changes, the batch must return to the queue.
+    """
+
+    queue: _QueueState
+    batch: Batch
+    earlier: list[asyncio.Event]
+    sent: asyncio.Event
+    failures: int
+
+
 class Forwarder:
     """The loop that forwards the backlog for the duration of one connection to the center."""
 
@@ -94,7 +110,7 @@ class Forwarder:
             while True:
                 self._changed = anyio.Event()
                 while taken := self._take():
-                    tasks.start_soon(self._forward, *taken)
+                    tasks.start_soon(self._forward, taken)
                 now = loop_time()
                 retries = (queue.retry_at for queue in self._queues.values() if queue.retry_at > now)
                 with anyio.CancelScope(deadline=min(retries, default=math.inf)):
@@ -109,7 +125,7 @@ class Forwarder:
         while await self._window.changed.wait():
             self._changed.set()
 
-    def _take(self) -> tuple[_QueueState, Batch, list[asyncio.Event]] | None:
+    def _take(self) -> _Taken | None:
         """Take the next batch, if there is one and the window allows it."""
         window = self._window
         now = loop_time()
@@ -131,14 +147,14 @@ class Forwarder:
         batch = queue.shovel.take(max_count, window.limit / 4, total_size, window.large_bytes)
         if not batch:
             return None
+        taken = _Taken(queue, batch, queue.unsent[:], asyncio.Event(), queue.failures)
         queue.batches += 1
         queue.served_at = now
-        queue.unsent.append(asyncio.Event())
-        return queue, batch, queue.unsent[:]
+        queue.unsent.append(taken.sent)
+        return taken
 
-    async def _forward(self, queue: _QueueState, batch: Batch, unsent: list[asyncio.Event]) -> None:
-        failures = queue.failures
-        *earlier, sent = unsent
+    async def _forward(self, taken: _Taken) -> None:
+        queue, batch, earlier, sent, failures = taken
 
         def unblock() -> None:
             if not sent.is_set():

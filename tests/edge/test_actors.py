@@ -1,12 +1,14 @@
 """Durable actors at an edge site and at the center."""
 
+import anyio.lowlevel
 import pytest
 from msgspec import Raw, json
 
-from fogactors import Durable, Service, TaskFailure, chain, query
+from fogactors import Durable, File, Service, TaskFailure, chain, query
 from fogactors.edge.protocol import Forward, Item
+from fogactors.edge.uplink import MAX_WINDOW
 from fogactors.embedded.broker.registry import embedded_broker
-from fogactors.errors import BusUnavailable, RemoteError, UsageError
+from fogactors.errors import BusUnavailable, RemoteError, StoreFull, UsageError
 from fogactors.service.worker import serve
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply
@@ -167,3 +169,37 @@ async def test_unknown_method_from_a_site_is_dead_lettered_and_blocks_nothing(tm
             reply = decode(await send(CallRequest("ask", encode(known), 10)), ActorReply)
             assert json.decode(reply.value) == 1
             await eventually(lambda: net.broker.queues[DLQ_STREAM].info().ready, "the dead letter")
+
+
+def define_log(net: Network):
+    @net.hub.actor
+    class Log(Durable):
+        async def add(self, number: int, file: File | None = None) -> None:
+            net.ran.append(number)
+
+    return Log
+
+
+@pytest.mark.parametrize("iterations", range(8))
+async def test_tell_does_not_overtake_one_whose_upload_fails(tmp_path, iterations):
+    """The window reopens a few iterations of the event loop before the forwarder learns about the failure."""
+    async with Network.open(tmp_path, online=False) as net:
+        log = define_log(net)
+        async with net.worker(), net.running_site() as site:
+            prepare = site.sender.prepare
+
+            async def fail_once(batch):
+                site.sender.prepare = prepare
+                window = site.uplink.window
+                window.use(MAX_WINDOW, 0)
+                await log.ref("a").tell(log.add, 2)
+                window.use(-MAX_WINDOW, 0)
+                for _ in range(iterations):
+                    await anyio.lowlevel.checkpoint()
+                raise StoreFull("the center's disk is full")
+
+            site.sender.prepare = fail_once
+            await log.ref("a").tell(log.add, 1)
+            await net.drain()
+            await log.ref("a").ask(log.add, 3)
+            assert net.ran == [1, 2, 3]
