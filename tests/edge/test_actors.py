@@ -1,17 +1,21 @@
 """Durable actors at an edge site and at the center."""
 
+from unittest.mock import patch
+
 import anyio.lowlevel
 import pytest
 from msgspec import Raw, json
 
 from fogactors import Durable, File, Service, TaskFailure, chain, query
+from fogactors.edge.gateway.peer import SitePeer
 from fogactors.edge.protocol import Forward, Item
 from fogactors.edge.uplink import MAX_WINDOW
 from fogactors.embedded.broker.registry import embedded_broker
-from fogactors.errors import BusUnavailable, RemoteError, StoreFull, UsageError
+from fogactors.errors import BusUnavailable, MessageTooLarge, RemoteError, StoreFull, UsageError
+from fogactors.features.deadletters.replay import replay_of
 from fogactors.service.worker import serve
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply
+from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter
 from fogactors.wire.operations import CallRequest
 from fogactors.wire.topology import DLQ_STREAM
 from fogactors.wire.work import actor_queue
@@ -203,3 +207,19 @@ async def test_tell_does_not_overtake_one_whose_upload_fails(tmp_path, iteration
             await net.drain()
             await log.ref("a").ask(log.add, 3)
             assert net.ran == [1, 2, 3]
+
+
+async def test_rejected_tell_can_be_replayed_after_later_ones(tmp_path):
+    async with Network.open(tmp_path) as net:
+        log = define_log(net)
+        async with net.worker(), net.running_site() as site:
+            with patch.object(SitePeer, "upload", side_effect=MessageTooLarge("the center's disk is too small")):
+                await log.ref("a").tell(log.add, 1, File.from_bytes(b"data", "a"))
+                await net.drain()
+            await log.ref("a").tell(log.add, 2)
+            await net.drain()
+
+            [stored] = site.backlog.broker.read(DLQ_STREAM)
+            replay = replay_of(decode(stored.body, DeadLetter))
+            await site.program.clients.bus.publish(replay.exchange, replay.key, replay.message)
+            await eventually(lambda: net.ran == [2, 1], "the replayed message")

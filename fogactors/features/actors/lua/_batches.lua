@@ -17,9 +17,15 @@ local function last_of(sender) return integer(call('HGET', P .. 'sender:' .. sen
 local function range(first, last) return first <= last and string.format('%.0f-%.0f ', first, last) or '' end
 
 local function set_skipped(key, ranges)
-  if ranges == '' then return call('HDEL', key, 'skipped') end
   if #ranges > MAX_SKIPPED_BYTES then ranges = string.match(ranges, ' (.*)', -MAX_SKIPPED_BYTES) or '' end
   call('HSET', key, 'skipped', ranges)
+end
+
+-- Marks the missing numbers up to `last` as skipped, so that their batches are not mistaken for duplicates later.
+local function skip_through(sender, last)
+  local key = P .. 'sender:' .. sender
+  local missing = range(last_of(sender) + 1, last)
+  if missing ~= '' then set_skipped(key, (call('HGET', key, 'skipped') or '') .. missing) end
 end
 
 -- Removes a number from the skipped ones, and returns whether it was among them.
@@ -85,9 +91,7 @@ local function append_early(service, sender, force)
     elseif after <= last then
       append(sender, number, items)
     elseif force then
-      -- Remember the skipped numbers, so that these batches are not mistaken for duplicates if they do arrive.
-      local sender_key = P .. 'sender:' .. sender
-      set_skipped(sender_key, (call('HGET', sender_key, 'skipped') or '') .. range(last + 1, after))
+      skip_through(sender, after)
       append(sender, number, items)
     else
       return call('ZADD', wakeups, 'NX', now_ms() + GAP_S * 1000, 'sender ' .. sender)

@@ -7,6 +7,7 @@ local rejected = rejection('actor_messages')
 if rejected then return rejected end
 local sender, number, after, items = unpack(cjson.decode(batch))
 if after <= last_of(sender) then
+  if is_ordered then skip_through(sender, number - 1) end
   append(sender, number, items)
 elseif call('ZADD', P .. 'early:' .. sender, number, batch) == 1 then
   added = added + #batch
