@@ -2,7 +2,7 @@
 
     make soak ARGS="rabbitmq --minutes 60"
 
-The test first measures how many operations per second the deployment can finish, and then runs at half that rate while
+The test first measures how many operations per second each machine can finish, and then runs at half those rates while
 it injects faults and deploys a release to the sites. It exits with code 1 if anything is lost or corrupted, if a
 backlog remains, or if memory, file descriptor or disk usage keeps growing. The ledger and the logs are saved in
 `build/soak`.
@@ -53,10 +53,10 @@ class Soak:
     async def run(self, minutes: float) -> list[str]:
         """Run the test, and return the violations."""
         seconds = 60 * minutes
-        capacity = await self._measure_capacity()
-        print(f"The capacity is {capacity:.0f} operations per second. Sending {capacity / 2:.0f}.", flush=True)
-        rate = capacity / 2 / len(self._deployment.machines)
-        self._clients = await self._start_clients("soak", str(seconds), str(rate))
+        for name, capacity in (await self._measure_capacities()).items():
+            rate = capacity / 2
+            print(f"The capacity at {name} is {capacity:.1f} operations per second. Sending {rate:.1f}.", flush=True)
+            self._clients.append(await self._start_client(name, "soak", str(seconds), str(rate)))
 
         async with anyio.create_task_group() as operator:
             operator.start_soon(self._replay_dead_letters)
@@ -85,22 +85,25 @@ class Soak:
     def _read_ledger(self) -> Ledger:
         return Ledger.read(Path(os.environ[ledger.VARIABLE]))
 
-    async def _start_clients(self, *arguments: str) -> list[Program]:
-        machines = self._deployment.machines
-        clients = [Program(f"client at {name}", machines[name], "bench.soak.client", *arguments) for name in machines]
-        for client in clients:
-            await client.start()
-        return clients
+    async def _start_client(self, name: str, *arguments: str) -> Program:
+        client = Program(f"client at {name}", self._deployment.machines[name], "bench.soak.client", *arguments)
+        await client.start()
+        return client
 
-    async def _measure_capacity(self) -> float:
-        """Return the number of operations that finish per second while all clients send as many as they can."""
-        capacity = 0.0
-        for client in await self._start_clients("peak", str(SATURATION_S)):
+    async def _measure_capacities(self) -> dict[str, float]:
+        """Return the operations per second that each machine's client finishes while all send as many as they can.
+
+        The rates differ, because an operation that crosses an uplink costs more than one that starts at the center.
+        """
+        machines = self._deployment.machines
+        clients = {name: await self._start_client(name, "peak", str(SATURATION_S)) for name in machines}
+        capacities = {}
+        for name, client in clients.items():
             done = await client.command.wait(SATURATION_S + RECOVERY_S)
             if done.code:
                 raise RuntimeError(f"the {client.name} failed:\n{done.err}")
-            capacity += float(done.out)
-        return capacity
+            capacities[name] = float(done.out)
+        return capacities
 
     async def _sample(self, seconds: float) -> None:
         """Record each process's resource usage, and print it once a minute."""
