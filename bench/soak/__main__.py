@@ -2,7 +2,7 @@
 
     make soak ARGS="rabbitmq --minutes 60"
 
-The test first measures how many operations per second each machine can finish, and then runs at half those rates while
+The test first measures each machine's capacity in operations per second, and then runs each at half its capacity while
 it injects faults and deploys a release to the sites. It exits with code 1 if anything is lost or corrupted, if a
 backlog remains, or if memory, file descriptor or disk usage keeps growing. The ledger and the logs are saved in
 `build/soak`.
@@ -91,9 +91,9 @@ class Soak:
         return client
 
     async def _measure_capacities(self) -> dict[str, float]:
-        """Return the operations per second that each machine's client finishes while all send as many as they can.
+        """Return each machine's throughput, in operations per second, with all clients sending at their maximum rate.
 
-        The rates differ, because an operation that crosses an uplink costs more than one that starts at the center.
+        Throughput varies by machine, because operations that cross an uplink cost more than those sent from the center.
         """
         machines = self._deployment.machines
         clients = {name: await self._start_client(name, "peak", str(SATURATION_S)) for name in machines}

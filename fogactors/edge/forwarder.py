@@ -70,12 +70,12 @@ class _QueueState:
 
 
 class _Taken(NamedTuple):
-    """A batch, and the state of its queue at the time when the batch was taken.
+    """A batch and a snapshot of its queue's state from when the batch was taken.
 
     Attributes:
-        earlier: The events of the earlier batches that had not been sent.
-        sent: The batch's own event in `queue.unsent`.
-        failures: The queue's number of failures. If it changes, the batch must return to the queue.
+        earlier: The events in `queue.unsent` for earlier batches that had not been sent yet.
+        sent: The event in `queue.unsent` for this batch.
+        failures: The value of `queue.failures`. If it changes before the batch is sent, the batch must be requeued.
     """
 
     queue: _QueueState

@@ -186,7 +186,7 @@ def define_log(net: Network):
 
 @pytest.mark.parametrize("iterations", range(8))
 async def test_tell_does_not_overtake_one_whose_upload_fails(tmp_path, iterations):
-    """The window reopens a few iterations of the event loop before the forwarder learns about the failure."""
+    """The uplink's window reopens a few event loop iterations before the forwarder detects the upload failure."""
     async with Network.open(tmp_path, online=False) as net:
         log = define_log(net)
         async with net.worker(), net.running_site() as site:

@@ -385,7 +385,7 @@ class ActorStore(FeatureStore):
         """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early.
 
         If `is_ordered` is true, the sender has no early batches, so the caller needs no permission to read them.
-        A batch that this one has overtaken, such as a dead letter at an edge site, is still accepted later.
+        An earlier batch that arrives after this one, such as a dead letter replayed at an edge site, is still accepted.
         """
         await _POST_QUEUED.run(
             self.transport,

@@ -21,7 +21,7 @@ local function set_skipped(key, ranges)
   call('HSET', key, 'skipped', ranges)
 end
 
--- Marks the missing numbers up to `last` as skipped, so that their batches are not mistaken for duplicates later.
+-- Marks the missing batch numbers through `last` as skipped, so that late batches are not mistaken for duplicates.
 local function skip_through(sender, last)
   local key = P .. 'sender:' .. sender
   local missing = range(last_of(sender) + 1, last)
