@@ -26,6 +26,7 @@ from fogactors.embedded.broker import MemoryBroker, QueueDepth
 from fogactors.errors import (
     AccessRefused,
     BusUnavailable,
+    CallTimeout,
     ConfigError,
     NoSuchService,
     QueueMissing,
@@ -200,7 +201,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
             report = await _read_embedded(settings.bus.url)
         else:
             report = await _read_rabbitmq(clients, names)
-    except (BusUnavailable, AccessRefused, NoSuchService) as error:
+    except (BusUnavailable, AccessRefused, NoSuchService, CallTimeout) as error:
         report = await _by_declares(clients, names, reason=str(error))
 
     paused: frozenset[str] = frozenset()

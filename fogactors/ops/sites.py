@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator
 from contextlib import aclosing, suppress
@@ -52,6 +53,8 @@ IN_HEARTBEATS: Final = (
 )
 """The prefixes of the problem codes that reports omit, because the center derives them from a site's heartbeats."""
 
+_LOG: Final = logging.getLogger("fogactors.site")
+
 
 async def send_reports(settings: Settings, uplink: Uplink, management: SiteManagement, version: str) -> None:
     """Check the site once per heartbeat, and send its report if it has changed. Run until cancelled.
@@ -76,7 +79,7 @@ async def send_reports(settings: Settings, uplink: Uplink, management: SiteManag
             elif now >= check_at or (management.version, management.failures()) != checked:
                 checked = (management.version, management.failures())
                 check_at = now + uplink.settings.heartbeat.interval_s
-                with suppress(FogError):  # `UplinkMonitor` reports an unavailable center.
+                try:
                     snapshot = await read_status(settings, snapshot, clients.bus, clients.store)
                     problems = _problems(snapshot)
                     content = (problems, snapshot.letters.errors if snapshot.letters else None, checked)
@@ -90,6 +93,10 @@ async def send_reports(settings: Settings, uplink: Uplink, management: SiteManag
                         await uplink.request(HealthRequest(encode(report)))
                         sent = content
                         sent_at = now
+                except* FogError:
+                    pass  # The next check tries again. `UplinkMonitor` reports an unavailable center.
+                except* Exception:  # A failed check must not stop the site.
+                    _LOG.exception("cannot report the site's problems to the center")
             await anyio.sleep(CHECK_S)
 
 

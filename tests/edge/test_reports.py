@@ -1,0 +1,53 @@
+"""Test that a site keeps reporting to the center if it cannot check itself."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import anyio
+import pytest
+from fogactors.features.messaging.rpc_server import RPCServer
+
+from fogactors.core.scopes import background
+from fogactors.errors import CallTimeout
+from fogactors.features.messaging.session import Session
+from fogactors.ops import status
+from fogactors.ops.queues import QUEUES, Measure, Queues, read_queues
+from fogactors.ops.sites import send_reports
+from fogactors.runtime.discovery import with_instance
+from tests.edge.network import Network
+from tests.support.errors import Mentions
+from tests.support.polling import eventually
+
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+
+
+@pytest.mark.parametrize("error", [CallTimeout("the site was frozen"), KeyError("a bug")], ids=["timeout", "bug"])
+async def test_failed_check_does_not_stop_the_reports(tmp_path, monkeypatch, error):
+    async def fail_once(clients):
+        monkeypatch.setattr(status, "read_queues", read_queues)
+        raise error
+
+    monkeypatch.setattr(status, "read_queues", fail_once)
+    async with Network.open(tmp_path) as net, net.running_site(ttl_s=3) as site:
+        settings = with_instance(site.program.settings, net.hub.url)
+        async with background(partial(send_reports, settings, site.uplink, site.management, "1.0")):
+            await eventually(lambda: net.admin.store.nodes.reports(["north"]), "a report")
+
+
+async def test_queues_are_listed_if_up_does_not_measure_them_in_time(tmp_path, monkeypatch):
+    async def measure(request: Measure) -> Queues:
+        await anyio.sleep(1)
+        return Queues(queues=())
+
+    monkeypatch.setattr("fogactors.ops.queues.REPLY_TIMEOUT_S", 0.1)
+    async with (
+        Network.open(tmp_path) as net,
+        Session.open(net.center.settings.bus.url, "store") as session,
+        RPCServer(session, QUEUES) as server,
+    ):
+        server.register_handler(measure)
+        await server.start()
+        report = await read_queues(net.admin, ["work.hub"])
+        assert [queue.name for queue in report.queues] == ["work.hub"]
+        assert report.note == Mentions("no reply within")
