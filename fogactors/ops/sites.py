@@ -94,7 +94,7 @@ async def send_reports(settings: Settings, uplink: Uplink, management: SiteManag
                         sent = content
                         sent_at = now
                 except* FogError:
-                    pass  # The next check tries again. `UplinkMonitor` reports an unavailable center.
+                    pass  # The next check retries the report. `UplinkMonitor` reports an unavailable center.
                 except* Exception:  # A failed check must not stop the site.
                     _LOG.exception("cannot report the site's problems to the center")
             await anyio.sleep(CHECK_S)

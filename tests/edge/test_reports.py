@@ -1,4 +1,4 @@
-"""Test that a site keeps reporting to the center if it cannot check itself."""
+"""Test that a site keeps reporting to the center after its health check fails."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from functools import partial
 
 import anyio
 import pytest
-from fogactors.features.messaging.rpc_server import RPCServer
 
 from fogactors.core.scopes import background
 from fogactors.errors import CallTimeout
+from fogactors.features.messaging.rpc_server import RPCServer
 from fogactors.features.messaging.session import Session
 from fogactors.ops import status
 from fogactors.ops.queues import QUEUES, Measure, Queues, read_queues
@@ -35,7 +35,7 @@ async def test_failed_check_does_not_stop_the_reports(tmp_path, monkeypatch, err
             await eventually(lambda: net.admin.store.nodes.reports(["north"]), "a report")
 
 
-async def test_queues_are_listed_if_up_does_not_measure_them_in_time(tmp_path, monkeypatch):
+async def test_queues_are_listed_after_measurement_timeout(tmp_path, monkeypatch):
     async def measure(request: Measure) -> Queues:
         await anyio.sleep(1)
         return Queues(queues=())
