@@ -185,7 +185,7 @@ def define_log(net: Network):
 
 
 @pytest.mark.parametrize("iterations", range(8))
-async def test_tell_does_not_overtake_one_whose_upload_fails(tmp_path, iterations):
+async def test_messages_keep_their_order_after_a_failed_upload(tmp_path, iterations):
     """The uplink's window reopens a few event loop iterations before the forwarder detects the upload failure."""
     async with Network.open(tmp_path, online=False) as net:
         log = define_log(net)

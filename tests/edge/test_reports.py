@@ -17,7 +17,7 @@ from fogactors.ops.sites import send_reports
 from fogactors.runtime.discovery import with_instance
 from tests.edge.network import Network
 from tests.support.errors import Mentions
-from tests.support.polling import eventually
+from tests.support.polling import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
@@ -36,8 +36,11 @@ async def test_failed_check_does_not_stop_the_reports(tmp_path, monkeypatch, err
 
 
 async def test_queues_are_listed_after_measurement_timeout(tmp_path, monkeypatch):
+    may_reply = anyio.Event()
+
     async def measure(request: Measure) -> Queues:
-        await anyio.sleep(1)
+        with anyio.fail_after(TIMEOUT_S):
+            await may_reply.wait()
         return Queues(queues=())
 
     monkeypatch.setattr("fogactors.ops.queues.REPLY_TIMEOUT_S", 0.1)
@@ -49,5 +52,6 @@ async def test_queues_are_listed_after_measurement_timeout(tmp_path, monkeypatch
         server.register_handler(measure)
         await server.start()
         report = await read_queues(net.admin, ["work.hub"])
+        may_reply.set()
         assert [queue.name for queue in report.queues] == ["work.hub"]
         assert report.note == Mentions("no reply within")
