@@ -30,6 +30,7 @@ from bench.soak import app, celery_app
 from bench.soak.app import MACHINE, Features
 from bench.soak.ledger import DELAY_S, FILE_BYTES, Confirmed, Finished, Rejected, Unexpected, content, digest, record
 from fogactors import File, chain, errors, gather
+from fogactors.tasks.garbage import trim_heap
 
 SITES = ("north", "south")
 RESULT_TIMEOUT_S = 900
@@ -37,6 +38,7 @@ IN_FLIGHT = 60
 """The number of concurrent operations that saturates the system, even though many spend most of their time waiting."""
 KEYS = 10
 CANCELLABLE_S = 8
+TRIM_INTERVAL_S = 5
 REJECTIONS = (
     errors.BusError,
     errors.StoreError,
@@ -282,14 +284,27 @@ async def send_steadily(operations: Iterator[Operation], seconds: float, rate: f
             group.start_soon(next(operations).perform)
 
 
+async def release_free_memory() -> None:
+    """Keep the measured memory usage close to what the client holds.
+
+    Operations accumulate during an outage, and glibc retains their memory after they finish. That free memory could
+    hide a leak, and would look like one after the longest outage.
+    """
+    while True:
+        await anyio.sleep(TRIM_INTERVAL_S)
+        trim_heap()
+
+
 async def main(phase: str, seconds: str, rate: str = "") -> None:
     mqtt.connect("127.0.0.1", urlsplit(os.environ["SOAK_MQTT_URL"]).port)
     mqtt.loop_start()
-    async with app.hub, app.site:
+    async with app.hub, app.site, anyio.create_task_group() as background:
+        background.start_soon(release_free_memory)
         if rate:
             await send_steadily(generate_operations(phase), float(seconds), float(rate))
         else:
             print(await saturate(generate_operations(phase), float(seconds)))
+        background.cancel_scope.cancel()
 
 
 if __name__ == "__main__":

@@ -53,13 +53,13 @@ class Collector:
             return
         started = time.thread_time()
         gc.collect()
-        _trim_heap()
+        trim_heap()
         self._baseline = process.memory_info().rss
         if size - self._baseline < MIN_GROWTH_BYTES / 2:
             self._next_check += BACKOFF_FACTOR * (time.thread_time() - started)
 
 
-def _trim_heap() -> None:
+def trim_heap() -> None:
     """Release free heap memory to the OS, because glibc may otherwise retain it and inflate the measured usage."""
     if psutil.LINUX:
         import ctypes
