@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import anyio.lowlevel
 from msgspec.structs import replace
 
 from fogactors import Service
@@ -17,11 +18,13 @@ from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.edge.gateway import start_gateway
 from fogactors.edge.site import Site
+from fogactors.edge.uplink import MAX_WINDOW
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.embedded.journal import Journal
 from fogactors.embedded.store.registry import embedded_store
 from fogactors.embedded.store.server import serve as listen
+from fogactors.errors import StoreFull
 from fogactors.ops import enrollment
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.tables import BusSettings, NodeSettings, StoreSettings, UplinkSettings
@@ -151,3 +154,23 @@ class Network:
     async def drain(self) -> None:
         await self.connect()
         await eventually(lambda: self.site.backlog.report().messages == 0, "an empty backlog")
+
+    def fail_next_upload(self, send_next: Callable[[], Awaitable[object]], iterations: int) -> None:
+        """Make the next upload fail, after `send_next` has added a message to the backlog during the upload.
+
+        The uplink's window reopens the given number of event loop `iterations` before the upload fails.
+        """
+        sender = self.site.sender
+        prepare = sender.prepare
+
+        async def fail_once(batch: object) -> None:
+            sender.prepare = prepare
+            window = self.site.uplink.window
+            window.use(MAX_WINDOW, 0)
+            await send_next()
+            window.use(-MAX_WINDOW, 0)
+            for _ in range(iterations):
+                await anyio.lowlevel.checkpoint()
+            raise StoreFull("the center's disk is full")
+
+        sender.prepare = fail_once

@@ -2,16 +2,14 @@
 
 from unittest.mock import patch
 
-import anyio.lowlevel
 import pytest
 from msgspec import Raw, json
 
 from fogactors import Durable, File, Service, TaskFailure, chain, query
 from fogactors.edge.gateway.peer import SitePeer
 from fogactors.edge.protocol import Forward, Item
-from fogactors.edge.uplink import MAX_WINDOW
 from fogactors.embedded.broker.registry import embedded_broker
-from fogactors.errors import BusUnavailable, MessageTooLarge, RemoteError, StoreFull, UsageError
+from fogactors.errors import BusUnavailable, MessageTooLarge, RemoteError, UsageError
 from fogactors.features.deadletters.replay import replay_of
 from fogactors.service.worker import serve
 from fogactors.wire.codec import decode, encode
@@ -186,23 +184,10 @@ def define_log(net: Network):
 
 @pytest.mark.parametrize("iterations", range(8))
 async def test_messages_keep_their_order_after_a_failed_upload(tmp_path, iterations):
-    """The uplink's window reopens a few event loop iterations before the forwarder detects the upload failure."""
     async with Network.open(tmp_path, online=False) as net:
         log = define_log(net)
-        async with net.worker(), net.running_site() as site:
-            prepare = site.sender.prepare
-
-            async def fail_once(batch):
-                site.sender.prepare = prepare
-                window = site.uplink.window
-                window.use(MAX_WINDOW, 0)
-                await log.ref("a").tell(log.add, 2)
-                window.use(-MAX_WINDOW, 0)
-                for _ in range(iterations):
-                    await anyio.lowlevel.checkpoint()
-                raise StoreFull("the center's disk is full")
-
-            site.sender.prepare = fail_once
+        async with net.worker(), net.running_site():
+            net.fail_next_upload(lambda: log.ref("a").tell(log.add, 2), iterations)
             await log.ref("a").tell(log.add, 1)
             await net.drain()
             await log.ref("a").ask(log.add, 3)

@@ -49,6 +49,31 @@ async def test_task_submitted_offline_returns_result_after_reconnect(tmp_path):
         assert await handle.result(TIMEOUT_S) == 7
 
 
+@pytest.mark.parametrize("iterations", range(8))
+async def test_tasks_keep_their_order_after_a_failed_upload(tmp_path, iterations):
+    async with Network.open(tmp_path, online=False) as net, net.running_site():
+        net.fail_next_upload(lambda: net.echo.submit(2), iterations)
+        first = await net.echo.submit(1)
+        await net.drain()
+        assert [task.id == first.id for task in net.queued()] == [True, False]
+
+
+@pytest.mark.parametrize("iterations", range(8))
+async def test_events_keep_their_order_after_a_failed_upload(tmp_path, iterations):
+    async with Network.open(tmp_path, online=False) as net:
+
+        @net.hub.on("door.front.opened")
+        async def note(event: Event[int]) -> None:
+            net.ran.append(event.data)
+
+        async with net.worker(), net.running_site(events=("#",)):
+            net.fail_next_upload(lambda: net.hub.publish("door.front.opened", 2), iterations)
+            await net.hub.publish("door.front.opened", 1)
+            await net.drain()
+            await eventually(lambda: len(net.ran) == 2, "both events")
+            assert net.ran == [1, 2]
+
+
 async def test_file_submitted_offline_returns_a_file(tmp_path):
     async with Network.open(tmp_path, online=False) as net:
 
