@@ -285,10 +285,10 @@ async def send_steadily(operations: Iterator[Operation], seconds: float, rate: f
 
 
 async def release_free_memory() -> None:
-    """Keep the measured memory usage close to what the client holds.
+    """Periodically release free heap memory, so that the measured usage reflects the memory in use.
 
-    Operations accumulate during an outage, and glibc retains their memory after they finish. That free memory could
-    hide a leak, and would look like one after the longest outage.
+    Operations accumulate during an outage, and glibc retains their memory after they finish. The retained memory could
+    hide a real leak, or be mistaken for a leak after the longest outage.
     """
     while True:
         await anyio.sleep(TRIM_INTERVAL_S)

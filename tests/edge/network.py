@@ -156,9 +156,10 @@ class Network:
         await eventually(lambda: self.site.backlog.report().messages == 0, "an empty backlog")
 
     def fail_next_upload(self, send_next: Callable[[], Awaitable[object]], iterations: int) -> None:
-        """Make the next upload fail, after `send_next` has added a message to the backlog during the upload.
+        """Make the next upload call `send_next` to add a message to the backlog, and then fail.
 
-        The uplink's window reopens the given number of event loop `iterations` before the upload fails.
+        The uplink's window is full while `send_next` runs. After the window reopens, the upload waits for the given
+        number of event loop `iterations` before it fails.
         """
         sender = self.site.sender
         prepare = sender.prepare
