@@ -23,7 +23,7 @@ from fogactors.store.outage import SILENCE_S
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
-from fogactors.util.timings import METERED_IDLE_S, Timings
+from fogactors.util.timings import DEFAULT_TIMINGS, METERED_IDLE_S, Timings
 
 REPLICA_ERRORS: Final = (ReadOnlyError, MasterDownError)
 """The errors of a former primary that has become a replica."""
@@ -35,6 +35,9 @@ resolves to the new primary. Timeouts are not retried, because retrying would ma
 slow.
 """
 
+IDLE_TIMEOUT_S: Final = 60.0
+"""How long a spare connection stays open without being used, in seconds. It is longer on a metered link."""
+
 
 class NamedPool(ConnectionPool):
     """A pool of asynchronous connections that `CLIENT LIST` shows under `name`.
@@ -42,13 +45,16 @@ class NamedPool(ConnectionPool):
     The pool does not use the `redis_connect_func` option, which emits a `DeprecationWarning` on Python 3.14.
     """
 
-    def __init__(self, *, name: str, round_trip: RoundTrip, **options: Any) -> None:
+    def __init__(self, *, name: str, round_trip: RoundTrip, timings: Timings = DEFAULT_TIMINGS, **options: Any) -> None:
         super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
         self._name = name
         self._round_trip = round_trip
         self._resolver = Resolver() if is_host_name(options.get("host")) else None
         self._attempts = anyio.CapacityLimiter(math.inf)
         self._timed_out_at = -math.inf
+        # On a metered link, the connections that periodic requests use must stay open between those requests.
+        self._idle_timeout_s = IDLE_TIMEOUT_S + timings.idle_s(0.0)
+        self._released_at: dict[object, float] = {}
 
     def make_connection(self) -> Any:
         connection: Any = super().make_connection()
@@ -76,6 +82,18 @@ class NamedPool(ConnectionPool):
         """Take an idle connection. An open one is preferred, because a handshake is expensive on a slow link."""
         internals.idle_connections(self).sort(key=lambda connection: connection.is_connected)
         return super().get_available_connection()
+
+    async def release(self, connection: Any) -> None:
+        """Return a connection to the pool, and close the others that have reached the idle timeout.
+
+        While Redis is slow, every client opens more connections. They must not count toward `maxclients` forever.
+        """
+        now = loop_time()
+        self._released_at[connection] = now
+        await super().release(connection)
+        for spare in tuple(internals.idle_connections(self)):
+            if spare.is_connected and now - self._released_at[spare] > self._idle_timeout_s:
+                await spare.disconnect(nowait=True)
 
     async def disconnect(self, inuse_connections: bool = True) -> None:
         """Close the idle connections without waiting for the server, and optionally also those that are in use."""

@@ -386,7 +386,8 @@ class RedisTransport(Transport):
         if address not in self._clients:
             options = _options(AsyncRetry, self._timings) | {"socket_timeout": None}  # See `_request_timeout`.
             url = self._url.of_server(address)
-            pool = NamedPool.from_url(url, name=self._name, round_trip=self.round_trip, **options)  # pyright: ignore[reportUnknownMemberType]
+            options |= {"name": self._name, "round_trip": self.round_trip, "timings": self._timings}
+            pool = NamedPool.from_url(url, **options)  # pyright: ignore[reportUnknownMemberType]
             self._clients[address] = redis.asyncio.Redis.from_pool(pool)
         return self._clients[address]
 
