@@ -23,7 +23,7 @@ from fogactors.store.outage import SILENCE_S
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
-from fogactors.util.timings import DEFAULT_TIMINGS, METERED_IDLE_S, Timings
+from fogactors.util.timings import METERED_IDLE_S, Timings
 
 REPLICA_ERRORS: Final = (ReadOnlyError, MasterDownError)
 """The errors of a former primary that has become a replica."""
@@ -36,7 +36,7 @@ slow.
 """
 
 IDLE_TIMEOUT_S: Final = 60.0
-"""How long a spare connection stays open without being used, in seconds. It is longer on a metered link."""
+"""The minimum time in seconds that an idle connection stays open. A metered link adds `METERED_IDLE_S`."""
 
 
 class NamedPool(ConnectionPool):
@@ -45,7 +45,7 @@ class NamedPool(ConnectionPool):
     The pool does not use the `redis_connect_func` option, which emits a `DeprecationWarning` on Python 3.14.
     """
 
-    def __init__(self, *, name: str, round_trip: RoundTrip, timings: Timings = DEFAULT_TIMINGS, **options: Any) -> None:
+    def __init__(self, *, name: str, round_trip: RoundTrip, timings: Timings, **options: Any) -> None:
         super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
         self._name = name
         self._round_trip = round_trip
@@ -86,14 +86,16 @@ class NamedPool(ConnectionPool):
     async def release(self, connection: Any) -> None:
         """Return a connection to the pool, and close the others that have reached the idle timeout.
 
-        While Redis is slow, every client opens more connections. They must not count toward `maxclients` forever.
+        A client opens extra connections while Redis is slow, which would otherwise count toward `maxclients` forever.
+        There is no timer, so an unused pool keeps its connections until its next request.
         """
         now = loop_time()
         self._released_at[connection] = now
         await super().release(connection)
-        for spare in tuple(internals.idle_connections(self)):
-            if spare.is_connected and now - self._released_at[spare] > self._idle_timeout_s:
-                await spare.disconnect(nowait=True)
+        # With `nowait`, `disconnect` never suspends, so no other task can take a connection during this loop.
+        for idle in tuple(internals.idle_connections(self)):
+            if idle.is_connected and now - self._released_at[idle] > self._idle_timeout_s:
+                await idle.disconnect(nowait=True)
 
     async def disconnect(self, inuse_connections: bool = True) -> None:
         """Close the idle connections without waiting for the server, and optionally also those that are in use."""

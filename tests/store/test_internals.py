@@ -10,6 +10,7 @@ from redis.asyncio import Connection, ConnectionPool
 from fogactors.store import internals
 from fogactors.store.pool import NamedPool
 from fogactors.util.latency import RoundTrip
+from fogactors.util.timings import DEFAULT_TIMINGS
 from tests.store.restricted import connection_from
 
 pytestmark = pytest.mark.asyncio
@@ -113,7 +114,9 @@ async def test_slow_connect_does_not_delay_an_open_connection():
 
     async with open_pool() as (plain_pool, _):
         address = {key: plain_pool.connection_kwargs[key] for key in ("host", "port", "protocol")}
-        pool = NamedPool(name="test", round_trip=RoundTrip(), **address, **internals.NO_CLIENT_INFO)
+        pool = NamedPool(
+            name="test", round_trip=RoundTrip(), timings=DEFAULT_TIMINGS, **address, **internals.NO_CLIENT_INFO
+        )
         opened = await connection_from(pool)
         closed = pool.get_available_connection()
         internals.wrap_connect(closed, hang)

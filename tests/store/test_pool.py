@@ -34,8 +34,8 @@ async def pool(request, server):
     await pool.disconnect()
 
 
-async def ping_concurrently(pool: NamedPool, count: int) -> list:
-    """Send a request on `count` connections at once, and return those connections."""
+async def ping_connections(pool: NamedPool, count: int) -> list:
+    """Take `count` connections at once, ping and release each one, and return them."""
     connections = [await connection_from(pool) for _ in range(count)]
     for connection in connections:
         await connection.send_command("PING")
@@ -48,39 +48,40 @@ def count_open(connections: list) -> int:
     return sum(connection.is_connected for connection in connections)
 
 
-async def test_spare_connections_are_closed_under_a_steady_load(pool, clock):
-    connections = await ping_concurrently(pool, BURST)
+async def test_idle_connections_are_closed_under_a_steady_load(pool, clock):
+    connections = await ping_connections(pool, BURST)
     for _ in range(3):
         clock.now += IDLE_TIMEOUT_S / 2
-        await ping_concurrently(pool, 1)
+        await ping_connections(pool, 1)
     assert count_open(connections) == 1
 
 
 async def test_recently_used_connections_stay_open(pool, clock):
-    connections = await ping_concurrently(pool, BURST)
+    connections = await ping_connections(pool, BURST)
     clock.now += IDLE_TIMEOUT_S / 2
-    await ping_concurrently(pool, 1)
+    await ping_connections(pool, 1)
     assert count_open(connections) == BURST
 
 
 async def test_connection_in_use_stays_open(pool, clock):
-    await ping_concurrently(pool, BURST)
+    await ping_connections(pool, BURST)
     subscriber = await connection_from(pool)
     clock.now += 2 * IDLE_TIMEOUT_S
-    await ping_concurrently(pool, 1)
+    await ping_connections(pool, 1)
     assert subscriber.is_connected
 
 
 async def test_closed_connections_reopen_for_the_next_burst(pool, clock):
-    connections = await ping_concurrently(pool, BURST)
+    connections = await ping_connections(pool, BURST)
     clock.now += 2 * IDLE_TIMEOUT_S
-    await ping_concurrently(pool, 1)
-    assert set(await ping_concurrently(pool, BURST)) == set(connections)
+    await ping_connections(pool, 1)
+    assert count_open(connections) == 1
+    assert set(await ping_connections(pool, BURST)) == set(connections)
 
 
 @pytest.mark.parametrize("pool", [Timings(is_metered=True)], indirect=True, ids=["metered"])
 async def test_connections_stay_open_between_polls_on_a_metered_link(pool, clock):
-    connections = await ping_concurrently(pool, BURST)
+    connections = await ping_connections(pool, BURST)
     clock.now += METERED_IDLE_S
-    await ping_concurrently(pool, 1)
+    await ping_connections(pool, 1)
     assert count_open(connections) == BURST

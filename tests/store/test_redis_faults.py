@@ -22,6 +22,7 @@ from fogactors.store.breaker import within
 from fogactors.store.pipeline import CONNECTIONS
 from fogactors.store.pool import NamedPool
 from fogactors.util.latency import SAMPLES, RoundTrip
+from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
@@ -389,7 +390,7 @@ async def test_every_method_finds_new_master_after_failover(server: RedisServer)
 
 async def test_request_on_reset_connection_raises_connection_error(server):
     """On Python 3.12 and 3.13, writing to a closed transport raises `AttributeError`, which redis-py does not retry."""
-    pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip())
+    pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip(), timings=DEFAULT_TIMINGS)
     connection = await connection_from(pool)
     try:
         connection._writer.transport.abort()
