@@ -19,9 +19,10 @@ from fogactors.errors import StoreUnavailable, TaskExpired
 from fogactors.ops import enrollment
 from fogactors.roles.registry import ROOT
 from fogactors.runtime.config.tables import ExecutorSettings
+from fogactors.runtime.connect import routes_of
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire.sites import ingress
-from fogactors.wire.topology import DLQ_STREAM
+from fogactors.wire.topology import DLQ_STREAM, Topology
 from tests.edge.network import Network
 from tests.support.errors import Mentions
 from tests.support.polling import TIMEOUT_S, eventually
@@ -44,6 +45,19 @@ def define_wait(net: Network, **options):
         return len(net.ran)
 
     return wait, proceed
+
+
+async def test_task_reaches_its_site_after_an_interrupted_declaration(tmp_path):
+    async with Network.open(tmp_path) as net:
+        routes = routes_of(net.center.settings, "cams")
+        *created, _ = routes.queues_of("light@north")
+        queues = tuple(queue for queue in routes.topology_of("light@north").queues if queue.name in created)
+        net.broker.declare(Topology(queues=queues))
+
+        async with net.cams, net.running_site(), net.site_worker():
+            await eventually(lambda: net.broker.queues[created[-1]].info().consumers, "the gateway's consumer")
+            handle = await net.look.options(on="north").submit(7)
+            assert await handle.result(TIMEOUT_S) == 7
 
 
 async def test_task_waits_for_its_site(tmp_path):

@@ -377,16 +377,23 @@ class Deliveries:
                     await self._serve(routes, str(placement))
 
     async def _serve(self, routes: TaskRoutes, placement: str) -> None:
-        """Consume a placement's queues if they exist, and restore them if they are deleted later."""
+        """Consume a placement's queues, and restore them if they are deleted later.
+
+        The queues are declared first, because a submitter assumes that queues with a consumer are complete and bound.
+
+        Raises:
+            QueueMissing: No submitter has created the queues.
+        """
         topology = routes.topology_of(placement)
         if topology in self._declarations:
             await self._declarations[topology].check()
-        for queue in routes.queues_of(placement):
-            await self._subscribe(routes.service, queue)
-        if topology not in self._declarations:
+        else:
+            await self._center.bus.inspect(routes.route_for("normal", placement).queue)
             declaration = Declaration(self._center.bus, topology, RestorationReporter(self._store, log_event))
             await declaration.declare()
             self._declarations[topology] = declaration
+        for queue in routes.queues_of(placement):
+            await self._subscribe(routes.service, queue)
 
     async def _subscribe(self, service: str, queue: str) -> None:
         def on_delivery(delivery: Delivery) -> None:
