@@ -379,10 +379,10 @@ class Deliveries:
     async def _serve(self, routes: TaskRoutes, placement: str) -> None:
         """Consume a placement's queues, and restore them if they are deleted later.
 
-        The queues are declared first, because a submitter assumes that queues with a consumer are complete and bound.
+        Declare the queues first, because submitters assume that all of them exist and are bound if one has a consumer.
 
         Raises:
-            QueueMissing: No submitter has created the queues.
+            QueueMissing: No submitter has declared the queues.
         """
         topology = routes.topology_of(placement)
         if topology in self._declarations:
