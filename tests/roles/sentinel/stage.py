@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -115,9 +115,10 @@ async def stage(
 
     async def answer(stream: SocketStream) -> None:
         async with stream:
-            await stream.receive()
-            lines = "".join(f"name {name} at port 1\n" for name in here.registered)
-            await stream.send(b"\x00\x00\x11\x11" + lines.encode())
+            with suppress(anyio.EndOfStream, anyio.BrokenResourceError):  # The sentinel's query may time out.
+                await stream.receive()
+                lines = "".join(f"name {name} at port 1\n" for name in here.registered)
+                await stream.send(b"\x00\x00\x11\x11" + lines.encode())
 
     listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
     async with (
