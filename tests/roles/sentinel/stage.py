@@ -115,7 +115,8 @@ async def stage(
 
     async def answer(stream: SocketStream) -> None:
         async with stream:
-            with suppress(anyio.EndOfStream, anyio.BrokenResourceError):  # The sentinel's query may time out.
+            # The sentinel closes the connection if its query times out.
+            with suppress(anyio.EndOfStream, anyio.BrokenResourceError):
                 await stream.receive()
                 lines = "".join(f"name {name} at port 1\n" for name in here.registered)
                 await stream.send(b"\x00\x00\x11\x11" + lines.encode())
