@@ -15,7 +15,6 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fogactors import Service, TaskFailed
 from fogactors.contrib.sqlalchemy import AsyncOutbox
-from fogactors.runtime.config.container import available_cores
 from tests.support.deployment import Deployment
 from tests.support.errors import Mentions, raises
 from tests.support.fog import Fog, Services
@@ -136,7 +135,6 @@ async def test_offloadable_task_cannot_use_an_outbox(app: Deployment):
                 await (await task.submit()).result(WAIT_S)
 
 
-@pytest.mark.skipif(available_cores() < 2, reason="requires two cores")
 async def test_worker_with_a_process_per_core_reports_a_stalled_outbox(app: Deployment):
     async def is_reported() -> bool:
         return f"outbox of service {app.name} is not draining" in (await app.fog.run("status", "--json")).out

@@ -19,7 +19,6 @@ import pytest_asyncio
 from msgspec import Raw
 
 from fogactors import Handle, Service, TaskFailed
-from fogactors.runtime.config.container import available_cores
 from fogactors.tasks.history import HistoryWriter
 from fogactors.util.clock import utc_now
 from fogactors.wire.messages import TaskMessage
@@ -273,7 +272,6 @@ async def test_service_with_background_job_defaults_to_one_process(app: App):
     assert await worker.line("worker processes") == Mentions("processes: 1", "background jobs")
 
 
-@pytest.mark.skipif(available_cores() < 2, reason="requires two cores")
 async def test_per_process_resource_is_opened_once_per_core(app: App):
     (app.fog.folder / "with-pool").touch()
     await app.worker("--cpu", "2")

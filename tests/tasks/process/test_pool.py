@@ -18,7 +18,6 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskDefinitionError, TaskError, TimeLimitExceeded
-from fogactors.runtime.config.container import available_cores
 from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.process.forked import PermitDeadline, current_deadline
 from fogactors.tasks.process.frames import Done, Failed, Outcome
@@ -501,7 +500,7 @@ async def test_killed_template_is_replaced() -> None:
         assert await value(pool, "pid") != before
 
 
-@pytest.mark.skipif(sys.platform != "linux" or available_cores() < 2, reason="requires OpenBLAS and two cores")
+@pytest.mark.skipif(sys.platform != "linux" or (os.cpu_count() or 1) < 2, reason="requires OpenBLAS and two cores")
 @pytest.mark.parametrize(
     ("variables", "setup", "expected"),
     [
