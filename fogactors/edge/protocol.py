@@ -316,6 +316,12 @@ def rank_of(queue: str) -> int:
     return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], NORMAL_RANK)
 
 
+def priority_queues(queue: str) -> tuple[str, str, str]:
+    """Return a queue and its counterparts for the other priorities, in order of rank."""
+    normal = queue.removesuffix(".high").removesuffix(".low")
+    return f"{normal}.high", normal, f"{normal}.low"
+
+
 def timeout_of(request: AnyRequest) -> float:
     """Return the gateway's timeout for a request, in seconds."""
     match request:

@@ -265,6 +265,7 @@ class ConnectionActor(Actor[Any]):
         site = self._site
         config = self._uplink.settings.heartbeat
         self._connected_at = self.ctx.now()
+        site.offloader.connected()
         site.forwarder = Forwarder(site.backlog, self._uplink, site.sender)
         parts = [site.inbox.run, site.sender.send_cancellations]
         if site.management.knows_services:  # Otherwise, the tasks of local services would be forwarded too.

@@ -12,9 +12,10 @@ import pytest
 from fogactors import File, RetryPolicy, TaskCancelled, TaskExpired, TaskFailed, chain
 from fogactors.edge.gateway.submissions import SiteSubmissions
 from fogactors.edge.offload import estimates, handover, offloader, quotes
-from fogactors.edge.offload.policy import MAX_QUEUED, Decision
+from fogactors.edge.offload.policy import MAX_QUEUED, Conditions, Decision
 from fogactors.edge.protocol import Item, OfferRequest, Quote
 from fogactors.ops import enrollment
+from fogactors.tasks.executor import state
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import Heartbeat, TaskMessage
 from tests.edge.attacker import requests_of, url_of
@@ -102,6 +103,89 @@ async def test_backlog_from_an_outage_is_offloaded_by_priority(tmp_path):
         await app.net.connect()
         assert await app.at_site.results(handles, TIMEOUT_S) == ["center"] * 3
         assert app.runs[1] == ("high", "center")
+
+
+async def test_urgent_task_held_by_full_worker_is_not_overtaken(tmp_path, monkeypatch):
+    monkeypatch.setattr(state, "HIGH_HOLD_S", 0.5)
+    monkeypatch.setattr(state, "RECHECK_S", 0.1)
+    monkeypatch.setattr(offloader, "MAX_HOLD_S", math.inf)
+    async with center(tmp_path) as app, app.site():
+        await app.net.disconnect()
+        handles = [await app.work.options(priority=each).submit(each) for each in ("normal", "high")]
+        queue = app.net.site.backlog.broker.queues["work.cams.high"]
+        await eventually(lambda: any(each.was_released for each in queue.in_memory()), "the task's release")
+        await app.net.connect()
+        assert await app.at_site.results(handles, TIMEOUT_S) == ["center"] * 2
+        assert app.runs[1] == ("high", "center")
+
+
+async def test_offloading_continues_after_a_released_urgent_task_starts(tmp_path):
+    async with center(tmp_path) as app, app.site():
+        await app.net.disconnect()
+        app.gates["high"] = anyio.Event()
+        await app.work.options(priority="high").submit("high")
+        queue = app.net.site.backlog.broker.queues["work.cams.high"]
+        await eventually(lambda: any(each.was_released for each in queue.in_memory()), "the task's release")
+        app.free_site()
+        await eventually(lambda: app.places("high"), "the task's start")
+        await app.net.connect()
+        assert await (await app.work.submit("normal")).result(TIMEOUT_S) == "center"
+
+
+@pytest.mark.parametrize("options", [{}, {"at_once": 1}], ids=["broker", "fair queue"])
+async def test_urgent_task_inherits_the_wait_of_overtaken_tasks(tmp_path, monkeypatch, options):
+    def offload_large_task(conditions: Conditions) -> Decision:
+        if conditions.size < 10_000:
+            small_waits_s.append(conditions.local_wait_s)
+            return Decision("a test")
+        large_waits.append((conditions.local_wait_s, small_waits_s[-1]))
+        return Decision("a test", MAX_QUEUED, 600)
+
+    small_waits_s, large_waits = [0.0], []
+    monkeypatch.setattr(offloader, "decide", offload_large_task)
+    async with center(tmp_path, **options) as app, app.site():
+        await app.work.submit("small")
+        await eventually(lambda: small_waits_s[-1] > 1, "a long wait")
+        urgent = await app.work.options(priority="high").submit("large", File.from_bytes(os.urandom(20_000), "a"))
+        assert await urgent.result(TIMEOUT_S) == "center"
+        urgent_wait_s, overtaken_wait_s = large_waits[0]
+        assert urgent_wait_s >= overtaken_wait_s
+
+
+async def test_urgent_task_does_not_wait_for_a_late_quote(tmp_path, monkeypatch):
+    async def delay_urgent_quotes(self: SiteSubmissions, request: OfferRequest) -> Quote:
+        if request.item is None and request.queue.endswith(".high"):
+            await has_started.wait()
+        return await offer(self, request)
+
+    offer = SiteSubmissions.offer
+    has_started = anyio.Event()
+    monkeypatch.setattr(SiteSubmissions, "offer", delay_urgent_quotes)
+    async with center(tmp_path) as app, app.site():
+        await app.work.options(priority="high").submit("high")
+        await app.work.submit("normal")
+        await eventually(lambda: app.runs[1:], "the first offloaded task")
+        has_started.set()
+        assert app.runs[1] == ("high", "center")
+
+
+async def test_lost_quote_request_is_retried_on_reconnection(tmp_path, monkeypatch):
+    async def lose_first_quote(self: SiteSubmissions, request: OfferRequest) -> Quote:
+        if not has_asked.is_set():
+            has_asked.set()
+            await anyio.sleep_forever()
+        return await offer(self, request)
+
+    offer = SiteSubmissions.offer
+    has_asked = anyio.Event()
+    monkeypatch.setattr(SiteSubmissions, "offer", lose_first_quote)
+    monkeypatch.setattr(quotes, "REFUSED_S", math.inf)
+    async with center(tmp_path) as app, app.site():
+        handle = await app.work.submit("a")
+        await eventually(has_asked.is_set, "the request for a quote")
+        await app.net.disconnect()
+        await app.net.connect()
+        assert await handle.result(TIMEOUT_S) == "center"
 
 
 async def test_interrupted_upload_requeues_task_at_the_front(tmp_path):

@@ -28,6 +28,7 @@ from fogactors.edge.protocol import (
     OfferRequest,
     Quote,
     is_permanent,
+    priority_queues,
     rank_of,
     service_of,
 )
@@ -360,8 +361,7 @@ class SiteSubmissions:
 
     async def _quote(self, request: OfferRequest) -> Quote:
         queue = request.queue
-        base = queue.removesuffix(".high").removesuffix(".low")
-        queues = [f"{base}.high", base, f"{base}.low"][: rank_of(queue) + 1]
+        queues = priority_queues(queue)[: rank_of(queue) + 1]
         try:
             infos = [await self._center.bus.inspect(name) for name in queues]
         except QueueMissing:

@@ -85,7 +85,7 @@ class Estimates:
 
     def stalled_s(self, task: OffloadCandidate) -> float:
         """Return how long a task has waited since a slot last became free."""
-        return loop_time() - max(task.seen_at, self._freed_at[task.service])
+        return loop_time() - max(task.waiting_since, self._freed_at[task.service])
 
     def slot_wait_s(self, task: OffloadCandidate, ahead: int, slots: int) -> float:
         """Return the time until a task starts at the site, if `ahead` tasks precede it and `slots` are in use."""
@@ -96,7 +96,7 @@ class Estimates:
 
     def limit_wait_s(self, task: OffloadCandidate, ahead: int, line: WaitingLine) -> float:
         """Return the time until a limited task starts at the site, if `ahead` tasks of its key precede it."""
-        stalled_s = min(line.stalled_s, loop_time() - task.seen_at)
+        stalled_s = min(line.stalled_s, loop_time() - task.waiting_since)
         return max((ahead + 0.5) * line.pace_s, stalled_s)
 
     # -- the center

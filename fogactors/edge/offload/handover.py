@@ -428,7 +428,7 @@ class Handover:
         self.task.retry_at = math.inf
         self.task.decision = Decision(self._reason)
         if self.accepted_at is None:  # Offer no more tasks until the center replies again.
-            site.quotes.forget(self.task)
+            site.quotes.clear()
         with suppress(StoreError):
             await site.store.statuses.update([self.status()._replace(body=b"")], STATUS_S)
         await self._requeue(may_have_run=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from datetime import datetime
 from itertools import groupby
@@ -20,7 +20,7 @@ from fogactors.edge.offload.limited import LimitedTasks
 from fogactors.edge.offload.ownership import HandoverEvent
 from fogactors.edge.offload.policy import TOO_LARGE, Conditions, Decision, decide
 from fogactors.edge.offload.quotes import QUOTE_S, DailyTraffic, Quotes, RecentProblem
-from fogactors.edge.offload.sources import BrokerLocation, OffloadCandidate, candidate_in
+from fogactors.edge.offload.sources import BrokerLocation, OffloadCandidate, candidate_in, inherit_waits
 from fogactors.edge.protocol import rank_of, service_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
@@ -29,6 +29,7 @@ from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.errors import StoreError
 from fogactors.runtime.connect import Clients, tiers_of
 from fogactors.store import PAUSED_QUEUES
+from fogactors.tasks.executor.state import MAX_HOLD_S
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.requests import CENTER
@@ -80,6 +81,8 @@ class Offloader:
         self._limited = LimitedTasks(local.store, journal)
         self._acknowledged: dict[OffloadCandidate, float] = {}
         """How long a worker held each acknowledged task, in seconds. It may have moved the task to a fair queue."""
+        self._released: defaultdict[str, dict[int, StoredMessage]] = defaultdict(dict)
+        """The latest task that a full worker has released since a slot last became free, by service and rank."""
         entries = journal.entries.pop(KIND, {})
         self._saved = {key: msgpack.decode(value, type=SavedHandover) for key, (_, value) in entries.items()}
         """The handovers from before a restart whose messages have not been found yet."""
@@ -124,6 +127,11 @@ class Offloader:
             if history is not None:
                 await history.close()
 
+    def connected(self) -> None:
+        """Reconsider the waiting tasks with new quotes, because the uplink has just connected."""
+        self._site.quotes.clear()
+        self._changed.set()
+
     # -- the broker's queues
 
     def offered(self, queue: MemoryQueue, stored: StoredMessage) -> None:
@@ -138,9 +146,15 @@ class Offloader:
         if self._site.uplink.is_connected and not is_refused and self._is_too_large(task):
             self._withdraw(task, BrokerLocation(queue, stored), TOO_LARGE)
 
+    def released(self, queue: MemoryQueue, stored: StoredMessage) -> None:
+        """Record that a local worker has released a message because it could not start it."""
+        if candidate_in(queue, stored) is not None:
+            self._released[service_of(queue.name)][rank_of(queue.name)] = stored
+
     def acknowledged(self, queue: MemoryQueue, stored: StoredMessage, held_s: float) -> None:
         """Record the processing time of a message that a local worker has acknowledged."""
         self._site.estimates.slot_freed(service_of(queue.name), held_s)
+        self._released.pop(service_of(queue.name), None)
         task = candidate_in(queue, stored)
         if task is None or not self._is_due(task) or self._is_too_large(task):
             return
@@ -166,33 +180,53 @@ class Offloader:
             self._changed = asyncio.Event()
             is_waiting = False
             if self._site.uplink.is_connected:
-                for _, queues in groupby(self._queues(), lambda queue: service_of(queue.name)):
-                    is_waiting |= self._scan(list(queues))
+                for service, queues in groupby(self._queues(), lambda queue: service_of(queue.name)):
+                    is_waiting |= self._scan(service, list(queues))
             self._start_handovers()
             await anyio.sleep(max(SCAN_S, SCAN_PAUSE_FACTOR * (loop_time() - started)))
             with anyio.move_on_after(0 if is_waiting else QUOTE_S):
                 await self._changed.wait()
 
-    def _scan(self, queues: list[MemoryQueue]) -> bool:
+    def _scan(self, service: str, queues: list[MemoryQueue]) -> bool:
         """Evaluate a service's tasks in the order in which they would start. Return whether any task is waiting."""
         estimates = self._site.estimates
         slots = sum(queue.unsettled - queue.withdrawn for queue in queues)
         messages = [
             (queue, stored) for queue in queues if queue.name not in self._paused for stored in queue.in_memory()
         ]
-        is_waiting = False
+        tasks = [self._eligible_task(queue, stored) for queue, stored in messages]
+        inherit_waits(tasks)
+        held_rank = self._held_rank(service)
         ahead = 0
-        for queue, stored in messages:
-            task = None if stored.returns else candidate_in(queue, stored)  # A redelivered task may have started.
-            if task is not None and loop_time() >= task.retry_at and self._is_due(task):
-                is_waiting = True
-                has_waited = loop_time() - task.seen_at >= SCAN_S
+        for (queue, stored), task in zip(messages, tasks, strict=True):
+            if task is not None and rank_of(queue.name) <= held_rank:
+                has_waited = loop_time() - task.waiting_since >= SCAN_S
                 if has_waited and (slots > 0 or estimates.stalled_s(task) >= IDLE_WORKER_S):
                     decision = self._evaluate(task, estimates.slot_wait_s(task, ahead, slots))
                     if decision is not None and self._withdraw(task, BrokerLocation(queue, stored), decision):
                         continue
             ahead += 1
-        return is_waiting
+        return any(tasks)
+
+    def _held_rank(self, service: str) -> float:
+        """Return the rank of the highest-priority task that a worker is about to release, or infinity if none.
+
+        A full worker periodically fetches and releases a task to check that its queue is not empty. While the worker
+        holds the task, the scan cannot see it, but must not offload lower-priority tasks ahead of it.
+        """
+        ranks = [
+            rank
+            for rank, stored in self._released[service].items()
+            if stored.delivered_at < math.inf and self._backlog.age_s(stored.delivered_at) < MAX_HOLD_S
+        ]
+        return min(ranks, default=math.inf)
+
+    def _eligible_task(self, queue: MemoryQueue, stored: StoredMessage) -> OffloadCandidate | None:
+        """Return the task in a queued message if it may be offloaded now."""
+        task = None if stored.returns else candidate_in(queue, stored)  # A redelivered task may have started.
+        if task is not None and loop_time() >= task.retry_at and self._is_due(task):
+            return task
+        return None
 
     def _withdraw(self, task: OffloadCandidate, location: BrokerLocation, decision: Decision) -> bool:
         if not self._can_hand_over(task) or not location.queue.withdraw(location.stored):
@@ -248,6 +282,7 @@ class Offloader:
         """Evaluate the tasks of each key in the order in which they would start."""
         estimates = self._site.estimates
         for line, tasks in await self._limited.lines():
+            inherit_waits(tasks)
             ahead = 0
             for task in tasks:
                 if task is not None and line.run_s is not None:

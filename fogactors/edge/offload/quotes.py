@@ -13,7 +13,7 @@ from msgspec import msgpack
 
 from fogactors.edge.offload.estimates import FORGET_S
 from fogactors.edge.offload.sources import OffloadCandidate
-from fogactors.edge.protocol import OfferRequest, Quote
+from fogactors.edge.protocol import OfferRequest, Quote, priority_queues, rank_of
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.journal import Journal
 from fogactors.errors import AccessRefused, FogError
@@ -84,9 +84,16 @@ class Quotes:
         self._renewing: set[tuple[str, str]] = set()
 
     def get(self, task: OffloadCandidate) -> Quote | None:
-        """Return the latest quote for a task's line, even if it has expired."""
-        quote, _ = self._quotes.get(task.line, (None, 0.0))
-        return quote
+        """Return the latest quote for a task's line, even if it has expired.
+
+        If the line has no quote yet, fall back to the quote for a lower priority, which also counts this line's tasks.
+        Otherwise, lower-priority tasks would be offloaded first.
+        """
+        for queue in priority_queues(task.queue)[rank_of(task.queue) :]:
+            quote, _ = self._quotes.get((queue, task.limit_key), (None, 0.0))
+            if quote is not None:
+                return quote
+        return None
 
     def is_fresh(self, task: OffloadCandidate) -> bool:
         _, expires = self._quotes.get(task.line, (None, -math.inf))
@@ -98,8 +105,9 @@ class Quotes:
         ttl_s = REFUSED_S if quote.refusal else QUOTE_S
         self._quotes[task.line] = (quote, loop_time() + ttl_s)
 
-    def forget(self, task: OffloadCandidate) -> None:
-        self._quotes.pop(task.line, None)
+    def clear(self) -> None:
+        """Discard all quotes, including refusals caused by an uplink failure."""
+        self._quotes.clear()
 
     def renew_soon(self, task: OffloadCandidate, tasks: TaskGroup) -> None:
         """Request a quote in the background, unless the latest one is fresh."""

@@ -5,12 +5,14 @@ Only a task that has never started is offloaded, because its steps and its crash
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from fogactors.edge.offload.policy import Decision
-from fogactors.edge.protocol import service_of
+from fogactors.edge.protocol import priority_queues, service_of
 from fogactors.embedded.broker.channel import StoredMessage
 from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.errors import WireError
@@ -59,6 +61,7 @@ class OffloadCandidate:
         size: The size of the message and its payloads, in bytes.
         limit_key: The key of the task's fair queue, or an empty string if the task is in the broker.
         seen_at: The time at which the offloader first observed the task.
+        waiting_since: The time from which the task's wait is measured. See `inherit_waits`.
         retry_at: The earliest time at which offloading may be retried after a failure.
         decision: The latest decision about the task.
         was_offloaded: Whether the center has accepted the task.
@@ -70,6 +73,7 @@ class OffloadCandidate:
     has_payloads: bool
     limit_key: str = ""
     seen_at: float = field(default_factory=loop_time)
+    waiting_since: float = field(default_factory=loop_time)
     retry_at: float = 0.0
     decision: Decision | None = None
     was_offloaded: bool = False
@@ -94,6 +98,18 @@ class OffloadCandidate:
     def line(self) -> tuple[str, str]:
         """The queue and the fair queue in which the task waits. They are the same at the site and at the center."""
         return self.queue, self.limit_key
+
+
+def inherit_waits(tasks: Sequence[OffloadCandidate | None]) -> None:
+    """Extend each task's wait to the longest wait of the tasks it has overtaken. `tasks` must be in start order.
+
+    A long wait favors offloading, so an old task would otherwise be offloaded before a new task of higher priority.
+    """
+    earliest: dict[tuple[str, ...], float] = {}
+    for task in filter(None, reversed(tasks)):
+        queues = priority_queues(task.queue)
+        task.waiting_since = min(task.waiting_since, earliest.get(queues, math.inf))
+        earliest[queues] = task.waiting_since
 
 
 def candidate_in(queue: MemoryQueue, stored: StoredMessage) -> OffloadCandidate | None:

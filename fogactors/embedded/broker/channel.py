@@ -33,7 +33,8 @@ class StoredMessage:
         returns: The number of times the message was requeued after a failed delivery.
         was_released: Whether the message was ever requeued in a way that does not count as a failed delivery.
         deaths: The dead-letter history, most recent first.
-        delivered_at: When a consumer last received the message, if its queue has an observer.
+        delivered_at: When a consumer last received the message, if its queue has an observer. Reset to
+            infinity when the message is released.
         annotation: Arbitrary data that the queue's observer attaches to the message.
     """
 

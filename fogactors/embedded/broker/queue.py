@@ -343,6 +343,8 @@ class QueueObserver(Protocol):
 
     def offered(self, queue: MemoryQueue, stored: StoredMessage) -> None: ...
 
+    def released(self, queue: MemoryQueue, stored: StoredMessage) -> None: ...
+
     def acknowledged(self, queue: MemoryQueue, stored: StoredMessage, held_s: float) -> None: ...
 
 
@@ -575,6 +577,9 @@ class MemoryQueue(MessageSource):
         elif outcome is Settlement.RELEASE:
             stored.was_released = True
             self._ready.push_returned(stored, in_order=self.is_transient or subscription.keeps_order)
+            if self.observer is not None:
+                stored.delivered_at = inf
+                self.observer.released(self, stored)
         elif outcome is Settlement.REQUEUE or self._faults.take_redelivery(self.name):
             self._requeue(stored)
         else:
