@@ -8,7 +8,8 @@ from fogactors.edge.offload import offloader
 from fogactors.edge.offload.policy import MAX_QUEUED, Conditions, Decision
 from fogactors.features.limits.backlogs import limit_backlogs
 from fogactors.features.limits.claims import claim_waiting
-from fogactors.features.limits.store import TASKS
+from fogactors.features.limits.store import TASKS, Grant
+from fogactors.features.limits.waiting import WaitingStore
 from tests.edge.offloading import App, center
 from tests.support.errors import Mentions
 from tests.support.polling import TIMEOUT_S, eventually
@@ -50,6 +51,20 @@ async def test_task_that_waits_for_a_limit_is_offloaded(tmp_path):
         await eventually(is_removed)
         uplink = await app.at_site.uplink()
         assert (uplink.offloaded, uplink.kept) == (1, 0)
+
+
+async def test_task_that_a_full_worker_held_briefly_is_offloaded(tmp_path, monkeypatch):
+    async def withdraw_while_claimed(self: WaitingStore, task_id: str, queue: str) -> Grant | None:
+        monkeypatch.setattr(WaitingStore, "withdraw", withdraw)
+        entries = await self.unfinished([task_id])
+        async with claim_waiting(site_store(app), [entries[task_id]]):
+            return await withdraw(self, task_id, queue)
+
+    withdraw = WaitingStore.withdraw
+    monkeypatch.setattr(WaitingStore, "withdraw", withdraw_while_claimed)
+    async with center(tmp_path, at_once=5) as app, app.site():
+        handle = await app.work.submit("a")
+        assert await handle.result(TIMEOUT_S) == "center"
 
 
 async def test_limited_task_that_runs_at_the_site_counts_as_kept(tmp_path):

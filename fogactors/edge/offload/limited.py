@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
@@ -113,14 +114,15 @@ class LimitedTasks:
         self._names.add(entry.name)
 
     async def withdraw(self, task: OffloadCandidate) -> FairQueueLocation | None:
-        """Hide a task from the workers. Return `None` if it has started in the meantime."""
+        """Hide a task from the workers. Return `None` if a worker holds it, or if it may have started."""
         task_id = task.message.id
         grant = await self._store.withdraw(task_id, task.queue)
-        if grant is None:
+        if grant is None:  # A full worker releases the task without starting it, so a later scan may succeed.
             return None
         permit = grant.permit
         is_eligible = OffloadCandidate.parse(task.queue, grant.body, grant.entry.content_type) is not None
         if grant.entry.is_redelivered or not is_eligible:
+            task.retry_at = math.inf
             await self._store.requeue(permit, may_have_run=False)
             return None
 

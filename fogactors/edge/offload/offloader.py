@@ -302,7 +302,6 @@ class Offloader:
             return False
         location = await self._limited.withdraw(task)
         if location is None:
-            task.retry_at = math.inf
             return False
         self._add(Handover(self._site, task, location, decision))
         self._start_handovers()
