@@ -1,4 +1,4 @@
-# Requires Python >= 3.11, git and make. All paths are relative and quoted, so the repository's path may contain spaces.
+# Requires Python >= 3.15, git and make. All paths are relative and quoted, so the repository's path may contain spaces.
 # Tools run through .venv/bin/python, because the shebang line of a console script does not support such paths.
 
 .DEFAULT_GOAL := help
@@ -6,13 +6,14 @@
 .NOTPARALLEL:
 .PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check lint docs test test-smoke test-system test-python test-lowest test-compatibility test-full simulate soak
+.PHONY: check lint docs test test-smoke test-system test-lowest test-compatibility test-full simulate soak
 .PHONY: test-deploy test-kubernetes test-arm64
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
+CHECK_VERSION := import sys; sys.exit(sys.version_info < (3, 15))
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
-PYTHON ?= $(shell for python in python3.14 python3.13 python3.12 python3.11 python3; do \
-	"$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && echo "$$python" && break; done)
+PYTHON ?= $(shell for python in python3.15 python3; do \
+	"$$python" -c '$(CHECK_VERSION)' >/dev/null 2>&1 && echo "$$python" && break; done)
 
 ARGS ?=
 PY := .venv/bin/python
@@ -46,9 +47,6 @@ FAST := -m "not system and not expensive and not slow"
 
 # Run pytest with a dedicated RabbitMQ and Redis per worker. Argument: options for `tests.services run`.
 with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
-# Run the tests that need no services, except the long crash sweeps. Argument: the Python version.
-on-python = $(PY) -m tests.pythons $(1) $(BY_FILE) -n $(WORKERS) --ignore tests/clients \
-	--ignore-glob '*/test_crash_points.py' -m "not services and not swarm and not slow"
 
 # Run a command with each of the given stores. Arguments: names from tests/services/releases.py, and the command.
 on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$store $(2) || exit 1; done
@@ -57,9 +55,6 @@ STORES ?= $(shell $(PY) -c 'from tests.services.releases import STORES; print(*S
 MATRIX_STORES := redis-7.0 valkey-9.1
 STORE_TESTS := $(addprefix tests/store/test_,capabilities.py contract*.py redis_access.py)
 STORE_SYSTEM_TESTS := tests/runtime/test_compatibility.py $(addprefix tests/features/,flows/test_processes.py steps/test_processes.py)
-
-PYTHONS := 3.11 3.12 3.13 3.14
-VERSION ?= $(lastword $(PYTHONS))
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 CLUSTER_SCENARIOS := $(addprefix tests/roles/sentinel/test_,deleted_topology.py isolation.py repair.py)
@@ -166,13 +161,10 @@ simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate A
 soak: $(DEV) ## Run every feature together under faults for an hour (requires root), e.g. make soak ARGS=rabbitmq
 	@$(PY) -m bench.soak $(ARGS)
 
-test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
-	@$(call on-python,$(VERSION)) $(ARGS)
-
 # The images pin their own dependencies.
 test-lowest: WORKERS = 5
 test-lowest: $(DEV) ## Run the tests with the oldest dependencies that pyproject.toml allows
-	@$(PY) -m tests.pythons lowest $(BY_FILE) --ignore tests/images -m "not slow and not swarm and not alone" \
+	@$(PY) -m tests.lowest $(BY_FILE) --ignore tests/images -m "not slow and not swarm and not alone" \
 		--tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- .venv/python-lowest/bin/python' $(ARGS)
 
 test-compatibility: $(DEV) ## Test the servers in docs/reference/servers.md, e.g. make test-compatibility STORES=valkey-9.1
@@ -198,9 +190,6 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 		$(PY) -m pytest -m services $(ARGS)
 	@$(STAGE) "simulation" $(PY) -m tests.simulation --seeds 1000
 	@$(STAGE) "stores" $(SUBMAKE) test-compatibility
-	@for version in $(PYTHONS); do \
-		if $(PY) -V | grep -qF " $$version."; then continue; fi; \
-		$(STAGE) "Python $$version" $(call on-python,$$version) $(ARGS) || exit 1; done
 	@$(STAGE) "oldest dependencies" $(SUBMAKE) test-lowest
 	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(STAGE) "deployments" $(SUBMAKE) test-deploy
@@ -305,15 +294,20 @@ restore: $(RUNTIME) ## Restore a backup, e.g. make restore ARGS="backups/2026010
 
 # The virtual environment
 
+# Replace an environment whose Python is too old, such as one that version 0.3 created.
+ifeq ($(shell $(PY) -c '$(CHECK_VERSION)' 2>/dev/null && echo ok),)
+.PHONY: $(PY)
+endif
+
 $(PY):
 	@python="$(PYTHON)"; \
 	if [ -z "$$python" ]; then \
-		echo "fogactors requires Python >= 3.11, which was not found; specify it with: make PYTHON=/path/to/python" >&2; exit 1; fi; \
-	if ! "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \
-		echo "$$python does not run or is older than Python 3.11; specify another with: make PYTHON=/path/to/python" >&2; \
+		echo "fogactors requires Python >= 3.15, which was not found; specify it with: make PYTHON=/path/to/python" >&2; exit 1; fi; \
+	if ! "$$python" -c '$(CHECK_VERSION)' 2>/dev/null; then \
+		echo "$$python does not run or is older than Python 3.15; specify another with: make PYTHON=/path/to/python" >&2; \
 		exit 1; fi; \
 	if ! "$$python" -c 'import ensurepip, venv' 2>/dev/null; then \
-		echo "$$python cannot create environments: venv or ensurepip is missing (Debian: apt install python3-venv)" >&2; \
+		echo "$$python cannot create environments: venv or ensurepip is missing (Debian: apt install python3.15-venv)" >&2; \
 		exit 1; fi; \
 	echo "Creating the environment in .venv with $$("$$python" -V)"; \
 	"$$python" -m venv --clear .venv || { rm -rf .venv; echo "the environment could not be created" >&2; exit 1; }

@@ -1,24 +1,14 @@
-"""Run pytest on another Python version: ``python -m tests.pythons VERSION [PYTEST_ARGUMENT ...]``.
-
-The version ``lowest`` selects this Python, with the oldest version of each runtime dependency in pyproject.toml.
-"""
+"""Find or download other Python versions, for the programs that do not run on ours."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
-import tomllib
 from contextlib import suppress
 from pathlib import Path
 
-import anyio
-import pytest
-
 from tests.services import ServiceUnavailable, skip_or_fail
-from tests.support.cache import ROOT, cached, environment
-
-INSTALL_S = 900
+from tests.support.cache import cached
 
 
 async def find_python(*versions: str) -> str:
@@ -27,7 +17,7 @@ async def find_python(*versions: str) -> str:
     The caller is skipped if none is available, or fails if CI=true.
 
     Args:
-        versions: Acceptable versions, such as "3.14". If none is installed, micromamba or uv downloads the first.
+        versions: Acceptable versions, such as "3.11". If none is installed, micromamba or uv downloads the first.
     """
     for version in versions:
         if python := _installed(version):
@@ -54,32 +44,3 @@ def _installed(version: str) -> str | None:
         if done.stdout.startswith(f"Python {version}."):
             return python
     return None
-
-
-def lowest_requirements() -> list[str]:
-    """Return the runtime dependencies, pinned to their lower bounds."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = project["optional-dependencies"]
-    requirements = [*project["dependencies"], *extras["web"], *extras["celery"], *extras["mqtt"]]
-    # The oldest Starlette needs an older FastAPI, and its test client needs httpx.
-    requirements += ["fastapi==0.129.0", "httpx"]
-    return [re.sub(r">=([\d.]+)[^;]*", r"==\1", each) for each in requirements]
-
-
-def main(version: str, *arguments: str) -> int:
-    try:
-        python = sys.executable if version == "lowest" else anyio.run(find_python, version)
-    except (pytest.skip.Exception, pytest.fail.Exception) as outcome:
-        sys.stderr.write(f"{type(outcome).__name__}: {outcome.msg}\n")
-        return 0 if isinstance(outcome, pytest.skip.Exception) else 1
-    folder = ROOT / ".venv" / f"python-{version}"
-    commands = environment(folder, ["-e", f"{ROOT}[dev,test,web]"], python)
-    if version == "lowest":  # This is a separate step, because the development tools may declare newer bounds.
-        commands.append([str(folder / "bin/python"), "-m", "pip", "-qq", "install", *lowest_requirements()])
-    for command in commands:
-        subprocess.run(command, timeout=INSTALL_S, check=True)
-    return subprocess.call([folder / "bin/python", "-m", "pytest", *arguments])
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))

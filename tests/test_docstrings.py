@@ -127,7 +127,7 @@ class Example:
             self.globals["shop"].blocking.disconnect()
         anyio.run(self._run_connected, body[split:])
         assert not self.pending, f"lines {sorted(self.pending)} did not run; add an entry to CALLS:\n{self.source}"
-        for backend in self.globals.get("TASKS", {}).values():  # Django is not installed on Python 3.11.
+        for backend in self.globals.get("TASKS", {}).values():  # Django is not installed in this environment.
             assert backend["BACKEND"] in documented()
 
     async def _run_connected(self, statements: list[ast.stmt]) -> None:

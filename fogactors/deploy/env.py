@@ -19,7 +19,7 @@ from fogactors.errors import ConfigError
 COOKIE: Final = "RABBITMQ_ERLANG_COOKIE"
 PEER_PASSWORD: Final = "FOG_REDIS_PEER_PASS"  # noqa: S105 - the name of a variable
 PREFIX: Final = "FOG_"
-BASE_IMAGES: Final = ("BASE_PYTHON", "BASE_REDIS", "BASE_RABBITMQ")
+BASE_IMAGES: Final = ("BASE_PYTHON", "BASE_REDIS", "BASE_RABBITMQ", "BASE_SERVER_PYTHON")
 
 PASSWORDS: Final[Mapping[str, str]] = {
     "REDIS_PASS": "redis_password",

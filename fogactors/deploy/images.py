@@ -22,6 +22,7 @@ from typing import Final
 
 from fogactors.deploy import BUNDLED
 from fogactors.deploy.docker import Docker, DockerFailed, Progress
+from fogactors.deploy.env import BASE_IMAGES
 from fogactors.errors import ConfigError
 
 DOCKERFILES: Final = ("Dockerfile.fogactors", "Dockerfile")
@@ -30,11 +31,11 @@ BASE_ARGUMENT: Final = "FOGACTORS_IMAGE"
 """The build argument that tells the application's Dockerfile the name of the fogactors image."""
 
 _IMAGES: Final = {
-    "fogactors": ("fogactors", "BASE_PYTHON"),
-    "fogactors-redis": ("redis", "BASE_REDIS"),
-    "fogactors-rabbitmq": ("rabbitmq", "BASE_RABBITMQ"),
+    "fogactors": ("fogactors", {"BASE": "BASE_PYTHON"}),
+    "fogactors-redis": ("redis", {"BASE": "BASE_REDIS", "PYTHON": "BASE_SERVER_PYTHON"}),
+    "fogactors-rabbitmq": ("rabbitmq", {"BASE": "BASE_RABBITMQ", "PYTHON": "BASE_SERVER_PYTHON"}),
 }
-"""The directory of each image in `images/`, and the variable that replaces its base image."""
+"""The directory of each image in `images/`, and the variable that sets each of its build arguments."""
 _PACKAGE: Final = BUNDLED.parents[1]
 _EXTRA: Final = re.compile(r"""(.*?)\s*;\s*extra == ['"](\w+)['"]""")
 _BUILD_S: Final = 3600.0
@@ -65,7 +66,7 @@ class Images:
         """The tag of the three fogactors images."""
         if "FOG_VERSION" in self.values:
             return self.values["FOG_VERSION"]
-        options = [self.values.get(name) for name in ("FOG_PLATFORM", *(base for _, base in _IMAGES.values()))]
+        options = [self.values.get(name) for name in ("FOG_PLATFORM", *BASE_IMAGES)]
         digest = hashlib.sha256(repr(options).encode())
         for name, content in sorted(self._context.items()):
             digest.update(name.encode() + hashlib.sha256(content).digest())
@@ -182,10 +183,11 @@ class Images:
 
     def _build_bundled(self, image: str, options: Sequence[str]) -> None:
         self.report(f"building {self._name(image)}")
-        directory, base = _IMAGES[image]
+        directory, arguments = _IMAGES[image]
         words = ["--tag", self._name(image), "--tag", image, *options]
-        if base in self.values:
-            words += ["--build-arg", f"BASE={self.values[base]}"]
+        for argument, variable in arguments.items():
+            if variable in self.values:
+                words += ["--build-arg", f"{argument}={self.values[variable]}"]
         with tempfile.TemporaryDirectory(prefix="fog-image-") as temp_dir:
             for name, content in self._context.items():
                 path = Path(temp_dir, name)

@@ -42,7 +42,7 @@ IDLE_TIMEOUT_S: Final = 60.0
 class NamedPool(ConnectionPool):
     """A pool of asynchronous connections that `CLIENT LIST` shows under `name`.
 
-    The pool does not use the `redis_connect_func` option, which emits a `DeprecationWarning` on Python 3.14.
+    The pool does not use the `redis_connect_func` option, which emits a `DeprecationWarning`.
     """
 
     def __init__(self, *, name: str, round_trip: RoundTrip, timings: Timings, **options: Any) -> None:

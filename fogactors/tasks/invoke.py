@@ -55,7 +55,7 @@ async def invoke(
         NotAwaited: The function called an operation such as `submit`, but never awaited it.
         BaseException: Any exception that the function raises is propagated.
     """
-    job: Any = asyncio.current_task(limits.loop)  # Looking up the running loop costs a system call in Python 3.11.
+    job: Any = asyncio.current_task()
     if subject:
         job.set_name(subject)
     if uses:

@@ -8,7 +8,6 @@ was closed, or that an asyncio task will start later, is therefore not reported.
 from __future__ import annotations
 
 import inspect
-import sys
 import weakref
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
@@ -41,10 +40,7 @@ def must_await(alternative: str = "") -> Callable[[F], F]:
             return coroutine
 
         # Steps, `unittest.mock` and web frameworks rely on `inspect.iscoroutinefunction`.
-        if sys.version_info >= (3, 12):
-            inspect.markcoroutinefunction(checked)
-        else:  # In Python 3.11, this flag does not affect how the function runs.
-            checked.__code__ = checked.__code__.replace(co_flags=checked.__code__.co_flags | inspect.CO_COROUTINE)
+        inspect.markcoroutinefunction(checked)
         return cast("F", update_wrapper(checked, method))
 
     return decorate

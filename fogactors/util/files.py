@@ -8,7 +8,7 @@ import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, Final, Literal
+from typing import IO, Any, Literal
 
 from fogactors.errors import ConfigError
 
@@ -16,8 +16,6 @@ try:
     import fcntl
 except ImportError:  # Windows
     fcntl = None
-
-_FICLONE: Final = 0x40049409  # `fcntl.FICLONE` requires Python 3.12.
 
 
 def lock(file: IO[Any], *, shared: bool = False) -> bool:
@@ -90,7 +88,7 @@ def reflink(source: IO[bytes], target: IO[bytes]) -> bool:
     if fcntl is None or sys.platform != "linux":
         return False
     try:
-        fcntl.ioctl(target, _FICLONE, source.fileno())
+        fcntl.ioctl(target, fcntl.FICLONE, source.fileno())
     except OSError:
         return False
     return True

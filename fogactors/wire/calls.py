@@ -6,12 +6,12 @@ the same way. The module keeps its imports to a minimum, because every child pro
 
 from __future__ import annotations
 
-import gc
 import inspect
 import math
 import re
 import sys
 import typing
+from annotationlib import Format
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
@@ -253,11 +253,7 @@ def _nan_path(value: Any) -> str | None:
 
 def read_signature(fn: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return `inspect.signature(fn)`, even if an annotation uses a name that is not defined yet (PEP 649)."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(fn, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    return inspect.signature(fn, follow_wrapped=follow_wrapped)
+    return inspect.signature(fn, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 class Function:
@@ -686,11 +682,8 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            # Clear only finished frames, which `gc.is_tracked` identifies. Before Python 3.13, clearing a suspended
-            # frame closes its coroutine, and that coroutine could be a connection's read loop.
-            if gc.is_tracked(trace.tb_frame):
-                with suppress(RuntimeError):
-                    trace.tb_frame.clear()
+            with suppress(RuntimeError):  # The frame is still running or suspended.
+                trace.tb_frame.clear()
             trace = trace.tb_next
 
 

@@ -1,6 +1,6 @@
 # The image for everything except RabbitMQ and Redis. To build your own image on it, see docs/howto/containers.md.
 # fogactors/deploy/images.py assembles the build context.
-ARG BASE=python:3.13-slim
+ARG BASE=python:3.15-slim
 FROM ${BASE}
 
 COPY constraints.txt requirements-extras.txt /tmp/fogactors/

@@ -1,16 +1,21 @@
 # A RabbitMQ node with the sentinel that starts it, joins it to the cluster, repairs it and stops it. The sentinel needs
 # Python, which the official image lacks. fogactors/deploy/images.py assembles the build context.
 ARG BASE=rabbitmq:4.3.6-management
+# The base's distribution has an older Python. A build for Debian 12 also runs on later Debian and Ubuntu releases.
+ARG PYTHON=python:3.15-slim-bookworm
+FROM ${PYTHON} AS python
 FROM ${BASE}
 
 USER root
+COPY --from=python /usr/local /usr/local
 COPY constraints.txt requirements.txt /tmp/fogactors/
 RUN set -eu; \
     apt-get update; \
-    apt-get install --yes --no-install-recommends python3 python3-venv; \
+    apt-get install --yes --no-install-recommends ca-certificates libffi8 libsqlite3-0 libssl3 netbase tzdata; \
     rm -rf /var/lib/apt/lists/*; \
-    python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "the base brings a Python older than 3.11")'; \
-    python3 -m venv /opt/fogactors; \
+    # Fail the build if the base lacks a shared library that Python needs.
+    /usr/local/bin/python3 -c 'import ctypes, sqlite3, ssl, zlib'; \
+    /usr/local/bin/python3 -m venv /opt/fogactors; \
     /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir --quiet \
         -c /tmp/fogactors/constraints.txt -r /tmp/fogactors/requirements.txt; \
     mkdir -p /etc/rabbitmq/conf.d /srv/fogactors; \

@@ -43,9 +43,7 @@ def sources(clients: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("sources")
     for archive in (clients / "sources").iterdir():
         with tarfile.open(archive) as file:
-            # Extraction filters were added in Python 3.11.4, and Debian 12 has 3.11.2.
-            file.extraction_filter = getattr(tarfile, "data_filter", None)
-            file.extractall(folder)  # noqa: S202 - the tests run the code in these archives anyway
+            file.extractall(folder, filter="data")
     return folder
 
 

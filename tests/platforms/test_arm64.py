@@ -12,11 +12,13 @@ import pytest
 
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import unpacked_program
+from tests.services.roots import ensure_conda
 from tests.support.wheel import ROOT, build_wheel
 from tests.swarm.shell import run
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
-PACKAGES = ("python3", "dash", "coreutils", "libstdc++6", "tzdata")
+PYTHON = "3.15"
+PACKAGES = ("dash", "coreutils", "libstdc++6", "tzdata")
 # An arm64 executable has this value at offset 18 of its ELF header. Since Linux 6.7, a user namespace has a separate
 # binfmt_misc, so the registration does not affect the rest of the machine.
 EMULATE = r"""
@@ -27,7 +29,7 @@ mount -t binfmt_misc none "$root/mnt"
 printf %s ":arm64:M:18:\xb7\x00::$2:F" >"$root/mnt/register"
 mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
-exec env -i PATH=/usr/sbin:/usr/bin:/bin HOME=/root LANG=C.UTF-8 chroot "$root" sh -c "$3"
+exec env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin HOME=/root LANG=C.UTF-8 chroot "$root" sh -c "$3"
 """
 SMOKE = """
 set -e
@@ -61,12 +63,8 @@ def unpack_debian(root: Path, apt: Path) -> None:
 
 def install_wheel(root: Path, wheel: Path) -> None:
     """Install the wheel with all extras of the image. This fails if a dependency has no arm64 wheel."""
-    [library] = root.glob("usr/lib/python3.*")
     platforms = [f"--platform=manylinux{version}_aarch64" for version in ("_2_28", "_2_24", "_2_17", "2014")]
-    target = (
-        f"--target={root}/usr/lib/python3/dist-packages",
-        f"--python-version={library.name.removeprefix('python')}",
-    )
+    target = (f"--target={root}/usr/local/lib/python{PYTHON}/site-packages", f"--python-version={PYTHON}")
     options = (*target, *platforms, "--only-binary=:all:", f"--constraint={ROOT}/constraints.txt")
     run((sys.executable, "-m", "pip", "install", *options, f"{wheel}[cloud,web]"), timeout=600)
 
@@ -76,10 +74,13 @@ def test_up_runs_tasks_child_processes_and_actors(tmp_path: Path) -> None:
         if os.geteuid() != 0:
             raise ServiceUnavailable("unpacking the arm64 packages needs root")
         qemu = anyio.run(partial(unpacked_program, "qemu-user-static", "usr/bin/qemu-aarch64-static"))
+        options = ("--platform=linux-aarch64", "--relocate-prefix=/usr/local", "--no-pyc")
+        python = anyio.run(ensure_conda, "python", PYTHON, *options).parent
     except ServiceUnavailable as error:
         skip_or_fail(error)
     root = tmp_path / "root"
     unpack_debian(root, tmp_path / "apt")
+    shutil.copytree(python, root / "usr/local", symlinks=True)
     install_wheel(root, build_wheel(tmp_path))
     shutil.copy(Path(__file__).with_name("application.py"), root / "srv")
 

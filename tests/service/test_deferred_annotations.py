@@ -1,7 +1,6 @@
-"""On Python 3.14, annotations may use names that are defined later. This module needs no `__future__` import."""
+"""Annotations may use names that are defined later. This module needs no `__future__` import."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -14,9 +13,6 @@ from tests.support.errors import raises
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
-
-if sys.version_info < (3, 14):
-    pytest.skip("deferred annotations need Python 3.14", allow_module_level=True)
 
 # ruff: noqa: F821
 

@@ -220,7 +220,6 @@ async def test_site_survives_database_restart_deploy_and_rollback(
     assert sorted(map(describe, events)) == sorted((flow, *failure) for flow, failure in site.failures.items())
 
 
-@pytest.mark.parametrize("django_python", ["6"], indirect=True)
 async def test_site_runs_without_any_servers(django_python: Path, tmp_path: Path):
     with release(django_python, tmp_path / "development", {}) as project:
         await project.run("manage.py", "migrate")

@@ -44,9 +44,8 @@ class Release:
 
 _RABBITMQ = "usr/lib/rabbitmq/bin/rabbitmq-server"
 
-# Python is included so that each image in `tests.swarm` does not have to install it.
-TRIXIE = Suite("trixie", ("rabbitmq-server", "python3-venv"), (_RABBITMQ,))
-FORKY = Suite("forky", ("rabbitmq-server", "redis-server", "python3-venv"), (_RABBITMQ, "usr/bin/redis-server"))
+TRIXIE = Suite("trixie", ("rabbitmq-server",), (_RABBITMQ,))
+FORKY = Suite("forky", ("rabbitmq-server", "redis-server"), (_RABBITMQ, "usr/bin/redis-server"))
 
 RABBITMQ = {
     "4.3": Release("RabbitMQ", "4.3", "rabbitmq:4.3-management", FORKY, "rabbitmq"),

@@ -7,6 +7,7 @@ processes remain, and no other build starts until the steps have exited.
 
 import hashlib
 import os
+import re
 import shutil
 import sys
 import time
@@ -73,12 +74,12 @@ async def ensure_root(suite: Suite) -> Path:
         raise ServiceUnavailable(f"no Debian {suite.name} root within {_BUILD_S} s; the log is beside it") from None
 
 
-async def ensure_conda(package: str, version: str) -> Path:
+async def ensure_conda(package: str, version: str, *options: str) -> Path:
     """Return the program directory of a conda-forge package, installing it if necessary.
 
-    Raise `ServiceUnavailable` if that fails.
+    `options` are passed to `micromamba create`. Raise `ServiceUnavailable` if the installation fails.
     """
-    target = _cache() / "conda" / f"{package}-{version}"
+    target = _cache() / "conda" / re.sub(r"[^\w.]+", "-", " ".join((package, version, *options)))
     async with file_lock(target.with_name(f"{target.name}.lock"), _BUILD_S):
         if not (target / ".whole").exists():
             if not shutil.which("micromamba"):
@@ -86,7 +87,7 @@ async def ensure_conda(package: str, version: str) -> Path:
             await anyio.to_thread.run_sync(_remove, target)
             create = ("micromamba", "create", "-qy", "--override-channels", "-c", "conda-forge", "-p", str(target))
             with anyio.fail_after(_BUILD_S):
-                done = await anyio.run_process((*create, f"{package}={version}"), check=False)
+                done = await anyio.run_process((*create, *options, f"{package}={version}"), check=False)
             if done.returncode != 0:
                 raise ServiceUnavailable(f"cannot install {package} {version}: {done.stderr.decode().strip()}")
             (target / ".whole").touch()

@@ -35,8 +35,10 @@ async def cached(name: str, content: str, commands: Callable[[Path], list[list[s
     return target
 
 
-def environment(folder: Path, packages: list[str], python: str = sys.executable) -> list[list[str]]:
+def environment(
+    folder: Path, packages: list[str], python: str = sys.executable, constraints: Path = CONSTRAINTS
+) -> list[list[str]]:
     """Return the commands that create a virtual environment with the given packages."""
     # Use the new environment's pip, because ours may be too old to run on its interpreter.
     pip = [str(folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "-qq", "install", "--no-compile"]
-    return [[python, "-m", "venv", str(folder)], [*pip, "-c", str(CONSTRAINTS), *packages]]
+    return [[python, "-m", "venv", str(folder)], [*pip, "-c", str(constraints), *packages]]

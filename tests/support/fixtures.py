@@ -17,7 +17,7 @@ import redis
 
 from fogactors.cli.common import state
 from fogactors.cli.main import main
-from tests.contrib.django.django_environments import NEWEST, PYTHONS, make_environment
+from tests.contrib.django.django_environments import make_environment
 from tests.services import PostgreSQL, ServiceUnavailable, service_url, skip_or_fail
 from tests.services.archive import ensure_tools
 from tests.support.commands import forks, run_in_subprocess
@@ -114,10 +114,10 @@ def postgresql() -> Iterator[PostgreSQL]:
     anyio.run(server.stop, 0)
 
 
-@pytest.fixture(params=[each if each == NEWEST else pytest.param(each, marks=pytest.mark.slow) for each in PYTHONS])
-def django_python(request: pytest.FixtureRequest) -> Path:
-    """Return an interpreter for each supported Django version in turn. Only `make test-full` uses the older ones."""
-    return anyio.run(make_environment, request.param)
+@pytest.fixture
+def django_python() -> Path:
+    """Return an interpreter that has Django."""
+    return anyio.run(make_environment)
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,7 @@
 
 They need no container registry, so the Swarm tests can run with access to only the Debian archive and PyPI. Each
 stand-in provides what our Dockerfiles rely on in the official image: programs, accounts with their IDs, and paths.
-Python is in the shared layer so that it is not installed, pushed and pulled separately for each image.
+The stand-in for the Python image gets its interpreter from conda-forge, because that build runs on any Debian release.
 
 The stand-ins also contain the certificates and pip settings that this machine needs to reach its package sources, so
 the project's Dockerfiles do not have to.
@@ -10,6 +10,7 @@ the project's Dockerfiles do not have to.
 
 import hashlib
 import re
+import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from pathlib import Path
 import anyio
 
 from tests.services.releases import FORKY, TRIXIE, Suite
-from tests.services.roots import ensure_root
+from tests.services.roots import ensure_conda, ensure_root
 from tests.swarm.hosts import Engine
 from tests.swarm.shell import DOCKER, SwarmFailed, run
 
@@ -43,8 +44,10 @@ RUN usermod -o --uid 999 redis && groupmod -o --gid 1000 redis && install -d -o 
  && rm -rf /etc/redis
 WORKDIR /data
 """
+# A subdirectory keeps the bundled libraries of this build from replacing those of the system.
 _PYTHON = """
-RUN ln -s /usr/bin/python3 /usr/local/bin/python && ln -s /usr/bin/python3 /usr/local/bin/python3
+COPY python /usr/local/python
+RUN ln -s ../python/bin/python3 /usr/local/bin/python && ln -s ../python/bin/python3 /usr/local/bin/python3
 ENV LANG=C.UTF-8
 CMD ["python3"]
 """
@@ -73,7 +76,7 @@ BASES = {
     "rabbitmq-4.3": Base("rabbitmq:4.3-management", FORKY, _RABBITMQ),
     "rabbitmq-4.0": Base("rabbitmq:4.0-management", TRIXIE, _RABBITMQ),
     "redis": Base("redis:8", FORKY, _REDIS),
-    "python": Base("python:3.13-slim", TRIXIE, _PYTHON),
+    "python": Base("python:3.15-slim", TRIXIE, _PYTHON),
     "postgres": Base("postgres:17", TRIXIE, _POSTGRES),
 }
 
@@ -84,6 +87,7 @@ def base_variables(builder: Engine, rabbitmq: str) -> dict[str, str]:
         "BASE_RABBITMQ": ensure_base(builder, f"rabbitmq-{rabbitmq}"),
         "BASE_REDIS": ensure_base(builder, "redis"),
         "BASE_PYTHON": ensure_base(builder, "python"),
+        "BASE_SERVER_PYTHON": ensure_base(builder, "python"),
     }
 
 
@@ -103,6 +107,9 @@ def ensure_base(builder: Engine, name: str) -> str:
     folder.mkdir(exist_ok=True)
     (folder / "ca-certificates.crt").write_bytes(_CERTIFICATES.read_bytes() if _CERTIFICATES.exists() else b"")
     (folder / "pip.conf").write_text(settings, encoding="utf-8")
+    if name == "python":
+        programs = anyio.run(ensure_conda, "python", "3.15", "--relocate-prefix=/usr/local/python")
+        shutil.copytree(programs.parent, folder / "python", symlinks=True)
     lines = (
         f"FROM {imported}",
         f"COPY ca-certificates.crt {_COPY}",

@@ -110,10 +110,6 @@ def tokens(path: Path) -> Tokens | Unparsable:
         return Unparsable(sha256, error.args[0].replace(f" for {str(path)!r}", ""))
     except (UnicodeError, LookupError) as error:  # The declared encoding is wrong, or is not a text encoding.
         return Unparsable(sha256, str(error))
-    except SystemError as error:  # Python 3.12 and 3.13 raise `SystemError` if a null byte follows an indented line.
-        if not isinstance(error.__cause__, SyntaxError):
-            raise
-        return Unparsable(sha256, error.__cause__.msg)
 
 
 def _count_tokens(path: Path, sha256: str) -> Tokens:

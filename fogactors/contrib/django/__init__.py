@@ -3,7 +3,7 @@
 A worker sets up Django, finds the project's tasks and manages their database connections without any configuration. Add
 `fogactors.contrib.django` to `INSTALLED_APPS` for tasks that run in other processes, such as `runserver` and tests.
 
-`Service` tasks require Django 5.2 or later. The tasks framework requires Django 6.0 or later, and this setting::
+This package requires Django 6.1 or later. The tasks framework also requires this setting::
 
     TASKS = {
         "default": {
@@ -33,7 +33,7 @@ __all__ = ["Outbox"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import the classes on first use, because Django 5.2 has no tasks framework and child processes must start fast.
+    """Import the classes on first use, because child processes must start fast.
 
     Any other name is a key of `TASKS`, and resolves to that backend's service so that a worker can load it.
     """

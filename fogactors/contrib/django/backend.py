@@ -1,4 +1,4 @@
-"""A backend for the tasks framework in Django 6.0 and later."""
+"""A backend for Django's tasks framework."""
 # pyright: basic, reportMissingImports=false
 
 from __future__ import annotations

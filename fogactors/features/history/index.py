@@ -114,8 +114,7 @@ SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') 
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
 """
 # The steps and error handlers of a flow. A handler's number is 0.
-# The parameters are the current time and the flow ID, in that order. They are not numbered (`?1`), because
-# Python 3.12.0 to 3.12.3 emit a warning for numbered parameters.
+# The parameters are the current time and the flow ID, in that order.
 _OF_FLOW: Final = """(
 SELECT *, CAST(substr(id, length(parent) + 2) AS INTEGER) AS number,
     CASE state WHEN 'running' THEN ? ELSE at END - started AS run_s

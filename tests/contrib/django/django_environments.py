@@ -1,28 +1,23 @@
-"""A cached virtual environment for each supported Django version, and a runner for commands in such environments."""
+"""A cached virtual environment that has Django, and a runner for commands in it."""
 
 from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from typing import Self
 
-from tests.pythons import find_python
 from tests.support.cache import ROOT, cached, environment
 from tests.support.fog import Command
 
-PYTHONS = {"5.2": ("3.11",), "6": ("3.14", "3.13", "3.12")}
-"""The Python versions for each Django version. constraints.txt selects the Django release by the Python version."""
-NEWEST = "6"
 
-
-async def make_environment(version: str) -> Path:
-    """Return the interpreter of the environment for a Django version."""
-    python = await find_python(*PYTHONS[version])
-    packages = [f"django=={version}.*", "gunicorn", "psycopg[binary,pool]", "sentry-sdk"]
+async def make_environment() -> Path:
+    """Return the interpreter of an environment that has Django."""
+    packages = ["django", "gunicorn", "psycopg[binary,pool]", "sentry-sdk"]
     packages += tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    made = await cached("django", "\n".join((python, *packages)), lambda to: environment(to, packages, python))
+    made = await cached("django", "\n".join((sys.version, *packages)), lambda to: environment(to, packages))
     return made / "bin/python"
 
 

@@ -1,4 +1,4 @@
-"""Test the site from docs/howto/django.md and docs/reference/django.md, including the tasks backend, on Django 6."""
+"""Test the site from docs/howto/django.md and docs/reference/django.md, including the tasks backend."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Site:
-    site = Site(anyio.run(make_environment, "6"), tmp_path_factory.mktemp("site"))
+    site = Site(anyio.run(make_environment), tmp_path_factory.mktemp("site"))
     site.make()
     return site
 

@@ -86,9 +86,7 @@ async def test_connections_and_outbox(django_python: Path, postgresql: PostgreSQ
         await project.run("-m", "django", "test", "checks", "--keepdb")
 
 
-@pytest.mark.parametrize(
-    ("django_python", "target"), [("5.2", "mysite.jobs"), ("6", "shop.tasks")], indirect=["django_python"]
-)
+@pytest.mark.parametrize("target", ["mysite.jobs", "shop.tasks"])
 async def test_worker_sets_up_django_and_finds_tasks(django_python: Path, target: str, tmp_path: Path):
     with Project(django_python, tmp_path, FOGACTORS_CONSOLE__PORT="0", FOGACTORS_TASKS__UNKNOWN_FOR_S="0") as project:
         project.write(UNCONFIGURED)

@@ -123,7 +123,7 @@ def check(folder: Path, text: str) -> list[str]:
     settings = {
         "include": ["program.py"],
         "typeCheckingMode": "strict",
-        "pythonVersion": "3.11",
+        "pythonVersion": "3.15",
         "extraPaths": [str(ROOT)],
     }
     (folder / "pyrightconfig.json").write_text(json.dumps(settings))
