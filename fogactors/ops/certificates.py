@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import socket
 import ssl
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 import anyio
-import anyio.to_thread
 from msgspec import Struct
 
 from fogactors.bus.hosts import parse_hosts
@@ -26,6 +23,7 @@ from fogactors.ops.topology import management_urls
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.token import PEM_CERTIFICATE
 from fogactors.store.replication import Replication
+from fogactors.util.threads import run_abandonable
 from fogactors.wire.url import is_redis_url, join_address, parse_redis_url, with_quoted_login
 
 TIMEOUT_S: Final = 3.0
@@ -65,7 +63,7 @@ async def read_certificates(settings: Settings, replication: Replication | None)
     found: set[Certificate] = set()
 
     async def read(endpoint: TlsEndpoint) -> None:
-        found.update(await anyio.to_thread.run_sync(_certificates_of, endpoint, abandon_on_cancel=True))
+        found.update(await run_abandonable(_certificates_of, endpoint))
 
     with anyio.move_on_after(2 * TIMEOUT_S):  # The socket's timeout does not cover the name lookup.
         async with anyio.create_task_group() as readers:
@@ -168,11 +166,7 @@ def _fetch(endpoint: TlsEndpoint) -> list[bytes]:
         socket.create_connection((host, int(port)), TIMEOUT_S) as plain,
         context.wrap_socket(plain, server_hostname=host) as connection,
     ):
-        if sys.version_info >= (3, 13):
-            return connection.get_unverified_chain()
-        # Earlier Python versions expose this method only on a private attribute, which pip also relies on.
-        sent: list[Any] = attrgetter("_sslobj")(connection).get_unverified_chain() or []
-        return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in sent]
+        return connection.get_unverified_chain()
 
 
 def _read_file(path: str) -> list[X509]:

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import psutil
 from msgspec import Struct
 from msgspec.structs import asdict, replace
@@ -35,6 +34,7 @@ from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.events import QuarantineEnded, TaskIsolated, WorkerQuarantined, WorkerStuck
 from fogactors.tasks.logs.events import log_event
 from fogactors.util.stacks import thread_stack
+from fogactors.util.threads import run_abandonable
 from fogactors.wire.messages import Heartbeat, Load, UplinkReport
 
 TICK_S: Final = 0.2
@@ -375,7 +375,7 @@ class HeartbeatActor(Actor[Any]):
         # not prevent the process from exiting. Withdrawing takes four round trips, and reconnecting about four more.
         wait_s = min(1.0 + 8 * self._heartbeat.round_trip_s, MAX_WITHDRAW_S)
         with anyio.move_on_after(wait_s, shield=True):
-            await anyio.to_thread.run_sync(self._heartbeat.thread.join, wait_s, abandon_on_cancel=True)
+            await run_abandonable(self._heartbeat.thread.join, wait_s)
 
 
 def tree(context: RoleContext) -> SupervisorSpec:

@@ -19,7 +19,6 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import redis
 from msgspec import Struct
 from msgspec.structs import replace
@@ -32,6 +31,7 @@ from fogactors.store.internals import NO_CLIENT_INFO
 from fogactors.store.mismatch import tls_mismatch
 from fogactors.store.pool import blocking_login, keepalive_options
 from fogactors.store.replication import Member, Replication
+from fogactors.util.threads import run_abandonable
 from fogactors.util.timings import Timings
 from fogactors.wire.url import RedisUrl, join_address
 
@@ -146,7 +146,7 @@ class Discovery:
 
         async def ask(sentinel: _Sentinel) -> None:
             with suppress(RedisError, OSError):
-                views[sentinel.address] = await anyio.to_thread.run_sync(sentinel.survey, abandon_on_cancel=True)
+                views[sentinel.address] = await run_abandonable(sentinel.survey)
 
         with anyio.move_on_after(2 * TIMEOUT_S):
             async with anyio.create_task_group() as queries:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
 from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot, UsageError
+from fogactors.util.threads import run_abandonable
 from fogactors.wire.calls import error_info, read_signature
 from fogactors.wire.messages import ErrorInfo
 
@@ -398,9 +399,8 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack, on_fa
 @asynccontextmanager
 async def _in_threads(function: Callable[[], Generator[T]]) -> AsyncGenerator[T]:
     """Open and close a synchronous resource in worker threads, because either operation may block."""
-    import anyio.to_thread
 
     manager = contextmanager(function)()
-    value = await anyio.to_thread.run_sync(manager.__enter__, abandon_on_cancel=True)
+    value = await run_abandonable(manager.__enter__)
     yield value
-    await anyio.to_thread.run_sync(manager.__exit__, None, None, None, abandon_on_cancel=True)
+    await run_abandonable(manager.__exit__, None, None, None)

@@ -6,9 +6,10 @@ import asyncio
 import math
 import queue
 import threading
+import types
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import closing, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, Literal, TypeVar
 from weakref import WeakValueDictionary
@@ -298,8 +299,8 @@ class ThreadScope:
         self._scope = anyio.CancelScope()
         self._child = anyio.CancelScope()
 
-    async def run_sync(self, function: Callable[[], T], limiter: anyio.CapacityLimiter | None = None) -> T:
-        """Call a function in a thread and return its result. Without a `limiter`, the thread starts at once.
+    async def run_sync(self, function: Callable[[], T]) -> T:
+        """Call a function in a thread and return its result. The thread starts at once, regardless of any limit.
 
         `asyncio.Task.cancel` interrupts the wait, whereas an anyio cancellation waits for the thread.
         """
@@ -316,7 +317,7 @@ class ThreadScope:
             with self._child:  # Entering a scope links it to its parent.
                 pass
             # Do not use `abandon_on_cancel`, because anyio would then replace this scope with an internal one.
-            return await anyio.to_thread.run_sync(call, limiter=limiter or anyio.CapacityLimiter(math.inf))
+            return await _close_on_cancel(anyio.to_thread.run_sync(call, limiter=anyio.CapacityLimiter(1)))
         raise asyncio.CancelledError  # The scope was cancelled before the thread started.
 
     def cancel(self) -> None:
@@ -337,6 +338,21 @@ class ThreadScope:
         # Removing a shield makes anyio deliver the parent's cancellation again.
         self._child.shield = True
         self._child.shield = False
+
+
+@types.coroutine
+def _close_on_cancel(coroutine: Coroutine[Any, None, T]) -> Generator[Any, None, T]:
+    """Await a coroutine, but close it on cancellation instead of throwing `CancelledError` into it.
+
+    Since version 4.17, anyio catches that error and continues to wait for the thread, which may never exit.
+    """
+    with closing(coroutine):
+        while True:
+            try:
+                awaited = coroutine.send(None)
+            except StopIteration as stop:
+                return stop.value
+            yield awaited
 
 
 class _TaskFactory:

@@ -68,10 +68,17 @@ async def test_call_fails_immediately_when_no_thread_can_start(pool, monkeypatch
     def refuse(_: object) -> None:
         raise RuntimeError("can't start new thread")
 
+    may_finish = threading.Event()
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
-        with pytest.raises(RuntimeError, match="start new thread"):
-            await call(pool, lambda: None)
+        # anyio reuses the idle threads of earlier tests, so make more calls than there are such threads.
+        calls = [asyncio.create_task(call(pool, may_finish.wait)) for _ in range(threading.active_count())]
+        try:
+            with pytest.raises(RuntimeError, match="start new thread"):
+                await next(asyncio.as_completed(calls, timeout=10))
+        finally:
+            may_finish.set()
+            await asyncio.gather(*calls, return_exceptions=True)
     assert await call(pool, lambda: "it works again") == "it works again"
 
 
@@ -122,7 +129,7 @@ async def test_stopped_subscription_releases_its_threads():
 
 
 async def test_task_cancellation_does_not_wait_for_the_thread():
-    """Check the anyio behavior that lets a worker exit while a thread is stuck. It changed in anyio 4.17."""
+    """Otherwise, a worker could not exit while a thread is stuck."""
     has_started = threading.Event()
     may_finish = threading.Event()
 

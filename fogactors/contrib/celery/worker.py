@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 from celery import Celery, signals
 from celery.app.utils import find_app
 from celery.utils.nodenames import NODENAME_DEFAULT, default_nodename, nodename
@@ -50,6 +49,7 @@ from fogactors.tasks.resources import Resource, Use
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.task import Aborted, TaskOptions
 from fogactors.tasks.times import SETTLE_MARGIN_S
+from fogactors.util.threads import run_abandonable
 
 NEVER: Final = 10**9
 """A task count that no child process reaches, which disables recycling."""
@@ -234,13 +234,13 @@ class Worker:
 
     async def celery_signals(self) -> None:
         """Send signals when the worker starts and stops consuming. Their receivers may block."""
-        await anyio.to_thread.run_sync(partial(signals.worker_ready.send, sender=self), abandon_on_cancel=True)
+        await run_abandonable(partial(signals.worker_ready.send, sender=self))
         try:
             await anyio.sleep_forever()
         finally:
             send = partial(signals.worker_shutting_down.send, self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
             with anyio.move_on_after(SIGNAL_S, shield=True):
-                await anyio.to_thread.run_sync(send, abandon_on_cancel=True)
+                await run_abandonable(send)
 
     def celery_child(self) -> Iterator[None]:
         """Send the startup and shutdown signals of a child process."""

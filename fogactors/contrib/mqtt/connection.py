@@ -17,10 +17,10 @@ from typing import Any, Final, NoReturn
 
 import anyio
 import anyio.lowlevel
-import anyio.to_thread
 
 from fogactors.contrib.mqtt.address import MqttAddress
 from fogactors.contrib.mqtt.topics import filter_of, identifier_of
+from fogactors.util.threads import run_abandonable
 
 try:
     from paho.mqtt.client import Client, ConnectFlags, DisconnectFlags, MQTTMessage, MQTTv5
@@ -144,7 +144,7 @@ class MqttConnection:
         """Connect and log in. Raises `OSError`."""
         client = self._client
         with anyio.move_on_after(CONNECT_S):
-            await anyio.to_thread.run_sync(self._connect, abandon_on_cancel=True)
+            await run_abandonable(self._connect)
             # The callbacks use the event loop, so they must not be set while the thread uses the client.
             client.on_connect = self._handle_connack
             client.on_disconnect = self._handle_disconnect

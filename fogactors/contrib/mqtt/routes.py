@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 from typing import Any
 
-import anyio.to_thread
-
 from fogactors import ConfigError
 from fogactors.contrib.mqtt.decoding import PayloadDecoder, is_list, item_type
 from fogactors.contrib.mqtt.targets import RouteTarget
 from fogactors.contrib.mqtt.topics import TopicPattern
+from fogactors.util.threads import run_abandonable
 
 
 class MqttRoute:
@@ -40,7 +39,7 @@ class MqttRoute:
     async def argument(self, items: list[tuple[str, Any]]) -> Any:
         """Return the value to send for some topics and their parsed payloads. Without `batch`, there is only one."""
         if self.decoder.is_file:
-            return await anyio.to_thread.run_sync(self._argument, items, abandon_on_cancel=True)
+            return await run_abandonable(self._argument, items)
         return self._argument(items)
 
     def _argument(self, items: list[tuple[str, Any]]) -> Any:

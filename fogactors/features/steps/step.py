@@ -113,7 +113,8 @@ class Step:
         scope = ThreadScope()
         thread = ThreadCall(call)
         try:
-            await scope.run_sync(thread.run, anyio.to_thread.current_default_thread_limiter())
+            async with anyio.to_thread.current_default_thread_limiter():
+                await scope.run_sync(thread.run)
         except asyncio.CancelledError:
             scope.cancel()
             task_slot = slot.current.get()

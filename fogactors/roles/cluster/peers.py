@@ -9,10 +9,10 @@ from functools import partial
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from fogactors.roles.cluster.ctl import CtlFailed, Status
 from fogactors.roles.cluster.plan import Peer, Reachability
+from fogactors.util.threads import run_abandonable
 
 _NAMES_REQ: Final = b"\x00\x01n"
 """The request that asks the Erlang port mapper for all node names. It includes the length prefix."""
@@ -99,9 +99,7 @@ async def _resolve(host: str, port: int, timeout: float) -> list[str]:
     try:
         with anyio.fail_after(timeout):
             # Abandon the thread on timeout, because a DNS lookup cannot be canceled.
-            found = await anyio.to_thread.run_sync(
-                partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM), abandon_on_cancel=True
-            )
+            found = await run_abandonable(partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
     except (OSError, TimeoutError, UnicodeError):
         return []
     return [str(address[0]) for *_, address in found]

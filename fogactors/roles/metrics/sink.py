@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 from msgspec import Struct
 
 from fogactors.bus.base import Bus, Delivery
@@ -21,6 +20,7 @@ from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.util.clock import utc_now
+from fogactors.util.threads import run_abandonable
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import NodeMetrics
 from fogactors.wire.topology import DLQ, METRICS_QUEUE, RESULTS_PENDING
@@ -63,7 +63,7 @@ class MetricsEndpoint(Actor[Any]):
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         with anyio.move_on_after(CLOSE_S, shield=True):
-            await anyio.to_thread.run_sync(self._server.close, abandon_on_cancel=True)
+            await run_abandonable(self._server.close)
 
 
 class MetricsSink(ConsumerActor):

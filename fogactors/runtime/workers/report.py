@@ -10,7 +10,6 @@ from contextlib import closing, suppress
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from fogactors.errors import StoreError
 from fogactors.roles.restarts import RestartTracker
@@ -19,6 +18,7 @@ from fogactors.runtime.connect import connect
 from fogactors.runtime.workers.parent import CHECK_S, WorkerGroup
 from fogactors.store import Store
 from fogactors.util.clock import loop_time
+from fogactors.util.threads import run_abandonable
 from fogactors.wire.messages import Heartbeat
 
 WITHDRAW_S: Final = 1.0
@@ -65,8 +65,8 @@ async def _report_until_recovered(
                 beat.resource_problems = resources
                 beat.restarting_actors = restarting
                 due = loop_time() + config.interval_s
-                await anyio.to_thread.run_sync(write, abandon_on_cancel=True)
+                await run_abandonable(write)
             await anyio.sleep(min(CHECK_S, config.interval_s))
     finally:
         with anyio.move_on_after(WITHDRAW_S, shield=True):
-            await anyio.to_thread.run_sync(withdraw, abandon_on_cancel=True)
+            await run_abandonable(withdraw)

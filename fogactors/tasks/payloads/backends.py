@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import anyio
-import anyio.to_thread
 
 from fogactors.errors import (
     MessageTooLarge,
@@ -38,6 +37,7 @@ from fogactors.tasks.payloads.index import PART_BYTES, PayloadIndex
 from fogactors.util.clock import is_simulated
 from fogactors.util.entropy import random_hex
 from fogactors.util.files import sync_directory
+from fogactors.util.threads import run_abandonable
 from fogactors.wire.binary import format_size
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ async def run_local(size: float, function: Callable[..., T], *args: object) -> T
     """Call a function that processes `size` bytes of local data. Use a thread if `size` exceeds `INLINE_BYTES`."""
     if size <= INLINE_BYTES or is_simulated():
         return function(*args)
-    return await anyio.to_thread.run_sync(function, *args, abandon_on_cancel=True)
+    return await run_abandonable(function, *args)
 
 
 @cache

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import psutil
 
 from fogactors.errors import MemoryLimitExceeded
 from fogactors.util.clock import loop_time
+from fogactors.util.threads import run_abandonable
 from fogactors.util.timings import Timings
 
 _FILL_MB_S: Final = 4096.0
@@ -118,7 +118,7 @@ class MemoryWatch:
             return
 
         started_at = time.perf_counter()
-        used_mb = await anyio.to_thread.run_sync(self._tree.proportional_mb, abandon_on_cancel=True)
+        used_mb = await run_abandonable(self._tree.proportional_mb)
         elapsed_s = time.perf_counter() - started_at
         self.check_at = loop_time() + max(self._min_s, elapsed_s / _PSS_TIME_FRACTION)
         if used_mb > self._limit_mb:
