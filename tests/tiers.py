@@ -65,7 +65,7 @@ def pytest_runtest_setup() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Fail a fast test if it or one of its fixtures started a process.
 
     The audit hook only records the process, because the code under test could catch an exception from the hook.

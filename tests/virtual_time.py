@@ -35,7 +35,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     """Fail a virtual-time test that starts a thread or connects a socket. Such a test would otherwise be flaky."""
     calls: list[str] = []
 

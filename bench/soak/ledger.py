@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct, field
@@ -106,7 +105,6 @@ class Sample(Entry):
     disk_mib: float
 
 
-E = TypeVar("E", bound=Entry)
 _DECODER = msgspec.json.Decoder(
     Confirmed | Rejected | Finished | Ran | Committed | Ticked | Fault | Healed | Unexpected | Sample
 )
@@ -141,5 +139,5 @@ class Ledger:
         complete_lines = path.read_bytes().rpartition(b"\n")[0]
         return cls(_DECODER.decode_lines(complete_lines))
 
-    def __getitem__(self, kind: type[E]) -> list[E]:
+    def __getitem__[E: Entry](self, kind: type[E]) -> list[E]:
         return self._entries[kind]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 from msgspec import Struct
@@ -21,10 +21,8 @@ CLOSE_S: Final = 3.0
 FIRST_RETRY_S: Final = 0.1
 MAX_RETRY_S: Final = 5.0
 
-T = TypeVar("T")
 
-
-async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s: float = math.inf) -> T:
+async def retry_publish[T](bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s: float = math.inf) -> T:
     """Retry `publish` with exponential backoff until the broker accepts the message, and return the call's result.
 
     Consumers retry the publish instead of requeuing the delivery that they are handling. A requeue would be counted as

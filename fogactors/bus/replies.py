@@ -6,7 +6,7 @@ import asyncio
 import math
 from contextlib import suppress
 from itertools import count
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import anyio
 
@@ -29,10 +29,7 @@ class PendingRequest(Protocol):
     def on_lost(self, reason: str, /) -> None: ...
 
 
-R = TypeVar("R", bound=PendingRequest)
-
-
-class ReplyQueue(Generic[R]):
+class ReplyQueue[R: PendingRequest]:
     """An exclusive queue that passes each reply to the request with the same correlation ID.
 
     All requests share one queue. Per-request queues would accumulate, because the broker deletes an exclusive queue

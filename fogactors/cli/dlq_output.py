@@ -173,7 +173,7 @@ def _decoded(dead_letter: DeadLetter) -> Any:
     for codec in codecs:
         try:
             return codec.decode(dead_letter.body)
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeError, RecursionError:
             continue
     return None
 

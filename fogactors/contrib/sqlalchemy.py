@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar, overload
+from typing import Final, overload
 from weakref import WeakSet
 
 import anyio.to_thread
@@ -26,8 +26,6 @@ from fogactors.util.forks import at_fork
 
 __all__ = ["AsyncOutbox", "Outbox"]
 
-R = TypeVar("R")
-T = TypeVar("T")
 _Transaction = Session | scoped_session[Session] | sa.Connection
 _AsyncTransaction = AsyncSession | async_scoped_session[AsyncSession] | AsyncConnection
 
@@ -83,10 +81,10 @@ class Outbox:
         _background_engines.add(engine)
 
     @overload
-    def submit(self, session: _Transaction, work: Flow[R], /) -> BlockingFlowHandle[R]: ...
+    def submit[R](self, session: _Transaction, work: Flow[R], /) -> BlockingFlowHandle[R]: ...
     @overload
-    def submit(self, session: _Transaction, work: TaskCall[R], /) -> BlockingHandle[R]: ...
-    def submit(self, session: _Transaction, work: TaskCall[R] | Flow[R], /) -> BlockingHandle[R]:
+    def submit[R](self, session: _Transaction, work: TaskCall[R], /) -> BlockingHandle[R]: ...
+    def submit[R](self, session: _Transaction, work: TaskCall[R] | Flow[R], /) -> BlockingHandle[R]:
         """Submit a task or a flow if, and only if, the session's transaction commits.
 
         The broker and the store are not contacted, unless the arguments contain a `File` or exceed 1 MiB.
@@ -107,12 +105,12 @@ class Outbox:
         _check_type(session, Session, sa.Connection)
         return self._writer.write_blocking(work, partial(self._insert, session))
 
-    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+    async def _run_queries[T](self, function: Callable[[Queries], T]) -> T:
         # The default limiter may be exhausted by threads that are waiting for the results of these rows.
         limiter = anyio.CapacityLimiter(1)
         return await anyio.to_thread.run_sync(self._transact, function, abandon_on_cancel=True, limiter=limiter)
 
-    def _transact(self, function: Callable[[Queries], T]) -> T:
+    def _transact[T](self, function: Callable[[Queries], T]) -> T:
         with self._engine.connect() as connection, _begin(connection):
             return function(_Queries(connection, self.table, self._service))
 
@@ -146,11 +144,11 @@ class AsyncOutbox:
         self._insert = partial(_insert, engine.sync_engine, self.table, publisher)
 
     @overload
-    async def submit(self, session: _AsyncTransaction, work: Flow[R], /) -> FlowHandle[R]: ...
+    async def submit[R](self, session: _AsyncTransaction, work: Flow[R], /) -> FlowHandle[R]: ...
     @overload
-    async def submit(self, session: _AsyncTransaction, work: TaskCall[R], /) -> Handle[R]: ...
+    async def submit[R](self, session: _AsyncTransaction, work: TaskCall[R], /) -> Handle[R]: ...
     @must_await()
-    async def submit(self, session: _AsyncTransaction, work: TaskCall[R] | Flow[R], /) -> Handle[R]:
+    async def submit[R](self, session: _AsyncTransaction, work: TaskCall[R] | Flow[R], /) -> Handle[R]:
         """Submit a task or a flow if, and only if, the session's transaction commits.
 
         The service does not have to be connected, unless the arguments contain a `File` or exceed 1 MiB.
@@ -171,7 +169,7 @@ class AsyncOutbox:
         _check_type(session, AsyncSession, AsyncConnection)
         return await self._writer.write(work, lambda row: session.run_sync(self._insert, row))
 
-    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+    async def _run_queries[T](self, function: Callable[[Queries], T]) -> T:
         def run(connection: sa.Connection) -> T:
             with _begin(connection):
                 return function(_Queries(connection, self.table, self._service))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
@@ -21,9 +21,7 @@ if TYPE_CHECKING:
     from fogactors.core.system import ActorSystem
 
 
-M = TypeVar("M")
-
-STOP: Final = object()
+STOP = sentinel("STOP")
 """The supervision message that asks an actor to stop."""
 
 MIN_PERIOD_S: Final = 0.001
@@ -44,7 +42,7 @@ class StopRequested(Exception):
     """
 
 
-class ActorContext(Generic[M]):
+class ActorContext[M]:
     """An actor's interface to the actor system. It provides the actor's own ref, its siblings, timers and events.
 
     The context is available as `self.ctx`. A new context is created for each incarnation, that is, each time the actor
@@ -196,7 +194,7 @@ class ActorContext(Generic[M]):
                 self.mailbox.put_nowait(message)
 
 
-class Actor(Generic[M]):
+class Actor[M]:
     """The base class for actors, which process the messages in their mailbox one at a time.
 
     Override `handle`, and optionally `on_start` and `on_stop`. These correspond to `handle_call`, `init` and

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import anyio
 
@@ -13,9 +13,6 @@ from fogactors.util.durations import Duration, to_seconds
 if TYPE_CHECKING:
     from fogactors.core.incarnation import Incarnation
     from fogactors.core.mailbox import Mailbox
-
-
-M = TypeVar("M")
 
 
 class _Failure:
@@ -63,7 +60,7 @@ class Ask:
         self.reply(_Failure(error))
 
 
-class Ref(Generic[M]):
+class Ref[M]:
     """The address of an actor that accepts messages of type `M`.
 
     A ref remains valid when the actor restarts. Do not create refs directly; get them from `ActorSystem.start`,

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import anyio
 
-TIMED_OUT: Final = object()
+TIMED_OUT = sentinel("TIMED_OUT")
 """The result of a waiter that timed out."""
 
 _BUCKETS_PER_S: Final = 100

@@ -167,7 +167,7 @@ def read_manifest(folder: Path) -> BackupManifest:
                 raise ConfigError(f"{folder / name} is corrupt: its checksum does not match the manifest")
     except OSError as error:
         raise ConfigError(f"{folder} is not a complete backup: {error.filename}: {error.strerror}") from None
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise ConfigError(f"{folder / _MANIFEST} is not a valid backup manifest") from None
     return copy
 

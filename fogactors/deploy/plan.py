@@ -131,5 +131,5 @@ def _container(service: Document) -> Document:
 def _digests_in(service: Document) -> dict[str, str]:
     try:
         return dict(json.loads(table(_container(service), "Labels").get(LABEL, "{}")))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}

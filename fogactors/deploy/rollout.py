@@ -188,7 +188,7 @@ def _readable_log(text: str) -> list[str]:
 def _readable_record(line: str) -> str:
     try:
         record: dict[str, Any] = dict(json.loads(line))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return line
     event = record.pop("event", "")
     words = [record.pop("level", ""), record.pop("message", event)]

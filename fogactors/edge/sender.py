@@ -230,7 +230,7 @@ class UplinkSender:
         """Record a local result. Raises `FogError` if the site's store has no memory for it."""
         try:
             await self._local.store.record(result, ttl_s=self._local.settings.store.idempotency_ttl_s, can_wait=True)
-        except (StoreFull, Backpressure):
+        except StoreFull, Backpressure:
             raise FogError("the site's own store is full; increase [store] memory_mb") from None
         except StoreUnavailable:
             return  # The disk is full. The journal saves the result once forwarding has freed some space.

@@ -275,7 +275,7 @@ class Uplink:
             with anyio.fail_after(timeout_s):
                 await self._bus.publish(ingress(self.name), "", message, timeout=timeout_s)
                 reply = await pending
-        except (TimeoutError, QueueFull):
+        except TimeoutError, QueueFull:
             self._break(NO_GATEWAY)
             raise BusUnavailable(NO_GATEWAY, sent=True) from None
         finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec import Struct, json
@@ -20,8 +20,6 @@ from fogactors.store.results import RESULT_TTL_S
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ActorCounts, ActorMessage, ActorReply
-
-T = TypeVar("T")
 
 STALLED_S: Final = 0.5
 """The time in seconds that a ready actor must stay unclaimed to count as stalled.
@@ -289,7 +287,7 @@ def _checked(address: str) -> str:
     return address
 
 
-def _decode(body: bytes, kind: type[T]) -> T | None:
+def _decode[T](body: bytes, kind: type[T]) -> T | None:
     try:
         return json.decode(body, type=kind)
     except BAD_VALUE:

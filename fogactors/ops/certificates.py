@@ -176,7 +176,7 @@ def _read_file(path: str) -> list[X509]:
     try:
         blocks = PEM_CERTIFICATE.findall(Path(path).read_text(errors="replace"))
         return [parse_certificate(ssl.PEM_cert_to_DER_cert(block)) for block in blocks]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

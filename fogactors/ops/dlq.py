@@ -23,7 +23,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import anyio
 import msgspec
@@ -67,7 +67,6 @@ from fogactors.wire.work import actor_service
 if TYPE_CHECKING:
     from fogactors.features.flows.advance import Advancer
 
-T = TypeVar("T")
 
 # -- Selecting from the index
 
@@ -457,7 +456,7 @@ class _Deferred(Exception):
     """A dead letter cannot be replayed concurrently with the rest of its batch."""
 
 
-async def _run_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def _run_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Await calls concurrently. Raise the first error only after all have finished, so that none is interrupted."""
     values: list[T] = []
     for outcome in await asyncio.gather(*calls, return_exceptions=True):
@@ -690,7 +689,7 @@ class Operator:
         except _Skipped as skipped:
             self.tally.skipped += 1
             self.report(f"dead letter {entry.id!r} {skipped}")
-        except (BusUnavailable, AccessRefused, StoreError):
+        except BusUnavailable, AccessRefused, StoreError:
             raise
         except FogError as error:
             text = str(error)

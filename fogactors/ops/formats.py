@@ -32,7 +32,7 @@ def clock(at: datetime | float) -> str:
     """Format a date and time in `local_zone`."""
     try:
         return f"{datetime.fromtimestamp(unix(at), local_zone.get()):%Y-%m-%d %H:%M:%S}"
-    except (ValueError, OverflowError, OSError):  # Messages from other clients can contain any timestamp.
+    except ValueError, OverflowError, OSError:  # Messages from other clients can contain any timestamp.
         return "out of range"
 
 

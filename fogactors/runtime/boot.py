@@ -27,7 +27,7 @@ from importlib.util import find_spec
 from inspect import CO_COROUTINE
 from pathlib import Path
 from traceback import format_exception, walk_tb
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import anyio
 
@@ -37,8 +37,6 @@ from fogactors.errors import FogError, exit_code, leaves
 from fogactors.runtime.process import hide_memory
 from fogactors.util.clock import loop_time
 from fogactors.util.text import printable
-
-T = TypeVar("T")
 
 EXIT_NO_BROKER: Final = 3
 EXIT_STUCK: Final = 5
@@ -148,7 +146,7 @@ async def with_exit_deadline(main: Awaitable[int]) -> int:
 
 
 @asynccontextmanager
-async def retry_start(start: Callable[[], AbstractAsyncContextManager[T]], wait_s: float) -> AsyncGenerator[T]:
+async def retry_start[T](start: Callable[[], AbstractAsyncContextManager[T]], wait_s: float) -> AsyncGenerator[T]:
     """Enter the context that `start` returns, retrying for `wait_s` seconds while the broker is unavailable.
 
     A program opens several connections, and its supervisors handle reconnection only after startup is complete.
@@ -178,7 +176,7 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
         return report(error, debug=debug)
 
 
-def run_loop(main: Callable[[], Awaitable[T]], *, debug: bool = False) -> T:
+def run_loop[T](main: Callable[[], Awaitable[T]], *, debug: bool = False) -> T:
     """Run `main` and return its result. The event loop is uvloop if that package is installed."""
     hide_memory(unless=debug)
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a

@@ -238,7 +238,7 @@ async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool
         except BusUnavailable as error:
             if loop_time() >= started + boot_wait_s:
                 raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s; see [bus] boot_wait_s)") from error
-        except (AccessRefused, StoreRejected, _TopologyIncomplete):  # Users and queues may not exist yet.
+        except AccessRefused, StoreRejected, _TopologyIncomplete:  # Users and queues may not exist yet.
             if loop_time() >= started + settings.bus.setup_wait_s:
                 raise
         await close_bus(clients.bus)

@@ -109,7 +109,7 @@ def running_instance(path: Path) -> Instance | None:
             if lock(file, shared=True):  # A running instance would hold the lock.
                 return None
             return msgspec.json.decode(file.read(), type=Instance)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except PermissionError:
         raise ConfigError(

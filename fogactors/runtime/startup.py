@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import anyio
 
@@ -31,7 +30,6 @@ from fogactors.runtime.workers.parent import WorkerGroup
 from fogactors.runtime.workers.report import report_problems
 from fogactors.wire.url import join_address
 
-T = TypeVar("T")
 BackgroundFunction = Callable[[], Coroutine[object, None, object]]
 
 
@@ -69,7 +67,7 @@ class MainProcess:
             health = stack.enter_context(probes)
             yield cls(settings, name, roles, events, stopping, health, stack)
 
-    async def enter(self, context: AbstractAsyncContextManager[T]) -> T:
+    async def enter[T](self, context: AbstractAsyncContextManager[T]) -> T:
         """Enter a context, and stay in it until the process stops."""
         return await self._stack.enter_async_context(context)
 

@@ -160,7 +160,7 @@ async def _read_outcome(
     try:
         service = own if name == own.name else _find(name)
         return await read_outcome(service, task_id, holder)
-    except (StoreUnavailable, BusUnavailable):  # The timer will poll again.
+    except StoreUnavailable, BusUnavailable:  # The timer will poll again.
         return task_id, None
 
 

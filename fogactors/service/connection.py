@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequ
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -26,8 +26,6 @@ from fogactors.util.tracing import correlation_id, traced
 if TYPE_CHECKING:
     from fogactors.runtime.config.settings import Settings
     from fogactors.service.client.direct import DirectClient
-
-T = TypeVar("T")
 
 
 class HostProcess(Struct, frozen=True):
@@ -195,7 +193,7 @@ class ServiceConnection:
                 finally:
                     state.is_closing = False
 
-    async def run(self, function: Callable[[DirectClient], Awaitable[T]], creates_work: bool = False) -> T:
+    async def run[T](self, function: Callable[[DirectClient], Awaitable[T]], creates_work: bool = False) -> T:
         """Call `function` with the service's `DirectClient`, in the event loop that owns the connection.
 
         Raises:

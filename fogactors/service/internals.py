@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, Struct
 
@@ -40,9 +40,6 @@ if TYPE_CHECKING:
     from fogactors.tasks.process.frames import ServiceOperation
     from fogactors.tasks.process.target import RelayTarget
     from fogactors.wire.messages import TaskResult
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 
 class ServiceSubscription(Struct, frozen=True):
@@ -139,7 +136,7 @@ class ServiceInternals:
 
         return open_link(self.service)
 
-    def use(self, operation: Callable[[Client], Awaitable[T]], *, creates_work: bool = False) -> Awaitable[T]:
+    def use[T](self, operation: Callable[[Client], Awaitable[T]], *, creates_work: bool = False) -> Awaitable[T]:
         """Run an operation with the client for the caller's context. See `fogactors.service.client`."""
         turn = current_turn()
         if self.is_relayed:
@@ -159,7 +156,7 @@ class ServiceInternals:
             return use_offloadable(self, offloadable, operation)
         return self.connection.run(operation, creates_work)
 
-    def send(self, operation: Callable[[Client], Awaitable[T]]) -> Awaitable[T]:
+    def send[T](self, operation: Callable[[Client], Awaitable[T]]) -> Awaitable[T]:
         """Run an operation that creates work. See `use`."""
         return self.use(operation, creates_work=True)
 
@@ -171,7 +168,7 @@ class ServiceInternals:
 
     # -- submitting
 
-    async def submit(self, task: TaskDef[..., R] | TaskCall[R] | Flow[R], /, *args: Any, **kwargs: Any) -> Handle[R]:
+    async def submit[R](self, task: TaskDef[..., R] | TaskCall[R] | Flow[R], /, *args: Any, **kwargs: Any) -> Handle[R]:
         """Submit a task or a flow. See `Service.submit`."""
         if isinstance(task, Work) and not isinstance(task, TaskCall):
             return await self.submit_flow(task, *args, **kwargs)
@@ -184,7 +181,7 @@ class ServiceInternals:
         handle = await self.send(lambda client: client.submit(call))
         return handle.of(self)
 
-    async def submit_flow(self, flow: Flow[R], /, *args: object, **kwargs: object) -> FlowHandle[R]:
+    async def submit_flow[R](self, flow: Flow[R], /, *args: object, **kwargs: object) -> FlowHandle[R]:
         """Submit a flow. See `Flow.submit` and `submission`."""
         if flow.first is None:
             return await flow.submit()
@@ -192,7 +189,7 @@ class ServiceInternals:
         await self.use(lambda _: submission.run())
         return submission.handle(self)
 
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit several tasks. See `Service.submit_many`."""
 
         def checked(call: TaskCall[R]) -> TaskCall[R]:
@@ -205,7 +202,7 @@ class ServiceInternals:
         handles = await self.send(lambda client: client.submit_many(checked_calls))
         return [handle.of(self) for handle in handles]
 
-    async def submit_each(self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
+    async def submit_each[R](self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each`."""
         self.check_owner(task)
         encoded = call_of(task, args, kwargs).args
@@ -249,7 +246,7 @@ class ServiceInternals:
 
         return FlowHandle(flow_id, self)
 
-    def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> FlowHandle[R]:
+    def restore_flow[R](self, task: TaskDef[..., R], flow_id: str) -> FlowHandle[R]:
         """Rebuild the handle of a submitted task that returns a flow."""
         from fogactors.features.flows.handle import FlowHandle
 
@@ -261,7 +258,7 @@ class ServiceInternals:
 
         return outline(task, returned)
 
-    async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> FlowSubmission[R]:
+    async def submission[R](self, flow: Flow[R], /, *args: object, **kwargs: object) -> FlowSubmission[R]:
         """Prepare the submission of a flow without starting it.
 
         Raises:

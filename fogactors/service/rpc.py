@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import anyio
 from msgspec import Raw
@@ -23,10 +23,6 @@ CALL_S = 30.0
 RETRY_S = 0.02
 """The minimum delay, in seconds, before retrying a call that was rejected because of a signature mismatch."""
 
-P = ParamSpec("P")
-R = TypeVar("R")
-C = TypeVar("C")
-
 
 class Calls(Protocol):
     """A callable that sends a request to a remote function. It has the same signature as `RPCClient.call`."""
@@ -34,7 +30,7 @@ class Calls(Protocol):
     def __call__(self, service: str, request: Raw, *, timeout: float, returns: Any) -> Awaitable[Any]: ...
 
 
-class RemoteFunction(Generic[P, R, C]):
+class RemoteFunction[**P, R, C]:
     """A function that runs on a service's workers and that any program can call. `Service.rpc` creates it.
 
     `await estimate.call(125.5)` runs the function on a worker and returns the result. `estimate(125.5)` calls it

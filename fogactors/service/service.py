@@ -32,7 +32,7 @@ from contextlib import aclosing, asynccontextmanager
 from functools import cached_property
 from inspect import currentframe
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Protocol, Self, Unpack, cast, overload
 
 from msgspec.structs import replace
 
@@ -69,40 +69,31 @@ if TYPE_CHECKING:
     from fogactors.testing import Fog
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-A = TypeVar("A", bound="Durable")
-D = TypeVar("D", bound=TaskDef[..., Any])
-F = TypeVar("F", bound=Callable[..., Any])
-J = TypeVar("J", bound="Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec")
-
-
 class _EveryDecorator(Protocol):
     @overload
-    def __call__(self, fn: D, /) -> D: ...  # pyright: ignore[reportOverlappingOverload]
+    def __call__[D: TaskDef[..., Any]](self, fn: D, /) -> D: ...  # pyright: ignore[reportOverlappingOverload]
     @overload
-    def __call__(  # pyright: ignore[reportOverlappingOverload]
+    def __call__[**P, R](  # pyright: ignore[reportOverlappingOverload]
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> AsyncTaskDef[P, R]: ...
     @overload
-    def __call__(self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
+    def __call__[**P, R](self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
 
 
 class _ResourceDecorator(Protocol):
     @overload
-    def __call__(self, function: Callable[[], AsyncIterator[T]], /) -> Resource[T]: ...
+    def __call__[T](self, function: Callable[[], AsyncIterator[T]], /) -> Resource[T]: ...
     @overload
-    def __call__(self, function: Callable[[], Iterator[T]], /) -> Resource[T]: ...
+    def __call__[T](self, function: Callable[[], Iterator[T]], /) -> Resource[T]: ...
 
 
 class _RpcDecorator(Protocol):
     @overload
-    def __call__(  # pyright: ignore[reportOverlappingOverload]
+    def __call__[**P, R](  # pyright: ignore[reportOverlappingOverload]
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> RemoteFunction[P, R, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, fn: Callable[P, R], /) -> RemoteFunction[P, R, R]: ...
+    def __call__[**P, R](self, fn: Callable[P, R], /) -> RemoteFunction[P, R, R]: ...
 
 
 class Service:
@@ -178,9 +169,9 @@ class Service:
     # -- definitions
 
     @overload
-    def resource(self, function: Callable[[], AsyncIterator[T]], *, per_process: bool = False) -> Resource[T]: ...
+    def resource[T](self, function: Callable[[], AsyncIterator[T]], *, per_process: bool = False) -> Resource[T]: ...
     @overload
-    def resource(self, function: Callable[[], Iterator[T]], *, per_process: bool = False) -> Resource[T]: ...
+    def resource[T](self, function: Callable[[], Iterator[T]], *, per_process: bool = False) -> Resource[T]: ...
     @overload
     def resource(self, *, per_process: bool = False) -> _ResourceDecorator: ...
     def resource(self, function: Callable[[], Any] | None = None, *, per_process: bool = False) -> Any:
@@ -292,7 +283,7 @@ class Service:
 
         return Schedules(self, self.internals.send)
 
-    def on(
+    def on[F: Callable[..., Any]](
         self,
         pattern: str,
         *,
@@ -347,11 +338,11 @@ class Service:
         return define
 
     @overload
-    def rpc(  # pyright: ignore[reportOverlappingOverload]
+    def rpc[**P, R](  # pyright: ignore[reportOverlappingOverload]
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> RemoteFunction[P, R, Coroutine[Any, Any, R]]: ...
     @overload
-    def rpc(self, fn: Callable[P, R], /) -> RemoteFunction[P, R, R]: ...
+    def rpc[**P, R](self, fn: Callable[P, R], /) -> RemoteFunction[P, R, R]: ...
     @overload
     def rpc(self, /, *, name: str | None = None, concurrency: int = 100) -> _RpcDecorator: ...
     def rpc(self, fn: Callable[..., Any] | None = None, /, *, name: str | None = None, concurrency: int = 100) -> Any:
@@ -392,9 +383,13 @@ class Service:
         return define if fn is None else define(fn)
 
     @overload
-    def background(self, job: J, /, **options: Unpack[JobOptions]) -> J: ...
+    def background[J: Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec](
+        self, job: J, /, **options: Unpack[JobOptions]
+    ) -> J: ...
     @overload
-    def background(self, /, **options: Unpack[JobOptions]) -> Callable[[J], J]: ...
+    def background[J: Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec](
+        self, /, **options: Unpack[JobOptions]
+    ) -> Callable[[J], J]: ...
     def background(self, job: Any = None, /, **options: Unpack[JobOptions]) -> Any:
         """Register a long-running coroutine function or a supervision tree that each worker supervises.
 
@@ -431,7 +426,7 @@ class Service:
         """
         from fogactors.service.background import define_job
 
-        def define(target: J) -> J:
+        def define[J: Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec](target: J) -> J:
             defined = define_job(target, **options)
             if defined.name in self.internals.background_jobs:
                 raise ConfigError(f"background job {defined.name} already exists; rename this one", code="duplicate")
@@ -441,9 +436,9 @@ class Service:
         return define if job is None else define(job)
 
     @overload
-    def actor(self, cls: type[A], /) -> type[A]: ...
+    def actor[A: Durable](self, cls: type[A], /) -> type[A]: ...
     @overload
-    def actor(
+    def actor[A: Durable](
         self,
         /,
         *,
@@ -676,14 +671,14 @@ class Service:
     # -- tasks
 
     @overload
-    async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
+    async def submit[R](self, task: Flow[R], /) -> FlowHandle[R]: ...
     @overload
-    async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
+    async def submit[R](self, task: TaskCall[R], /) -> Handle[R]: ...
     @overload
-    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    async def submit[**P, R](self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
     @must_await("service.blocking.submit(task, ...)")
     @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self.internals))
-    async def submit(
+    async def submit[**P, R](
         self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Submit a task or a flow, and wait for the broker to confirm it.
@@ -711,7 +706,7 @@ class Service:
 
     @must_await("service.blocking.submit_many(calls)")
     @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit several tasks, and wait for the broker to confirm all of them.
 
         For example::
@@ -732,7 +727,9 @@ class Service:
 
     @must_await("service.blocking.submit_each(task, ...)")
     @step_decoder(lambda self, stored, call: call.args[0].restore_handles(stored, self.internals))
-    async def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
+    async def submit_each[**P, R](
+        self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each` for details and exceptions.
 
         Args:
@@ -826,7 +823,7 @@ class Service:
         """
         return Handle(task_id, None, self.internals)
 
-    async def results(self, handles: Iterable[Handle[R]], timeout: Duration) -> list[R]:
+    async def results[R](self, handles: Iterable[Handle[R]], timeout: Duration) -> list[R]:
         """Wait for many tasks, and return their values in order. This is faster than a loop over `Handle.result`.
 
         Args:
@@ -842,7 +839,7 @@ class Service:
         """
         return await collect.results(self.internals.read_many, collect.to_handles(handles, self.handle), timeout)
 
-    async def as_completed(self, handles: Iterable[Handle[R]], timeout: Duration) -> AsyncGenerator[Handle[R]]:
+    async def as_completed[R](self, handles: Iterable[Handle[R]], timeout: Duration) -> AsyncGenerator[Handle[R]]:
         """Yield each handle as soon as its task has finished, like `concurrent.futures.as_completed`.
 
         Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.store.budget import Backpressure
@@ -13,8 +13,6 @@ from fogactors.store.timeouts import RequestTimeout
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import jittered
 from fogactors.util.latency import RoundTrip
-
-T = TypeVar("T")
 
 _CORRUPT: Final = re.compile(
     r"WRONGTYPE|script:\d+: (attempt to|bad argument|Expected)|cannot decode JSON|value is not an? (integer|valid)"
@@ -29,7 +27,7 @@ def is_corrupt(error: Exception) -> bool:
     return isinstance(error, StoreError) and _CORRUPT.search(str(error)) is not None
 
 
-async def within(timeout_s: float, call: Awaitable[T]) -> T:
+async def within[T](timeout_s: float, call: Awaitable[T]) -> T:
     """Await a store call. Raises `StoreUnavailable` after `timeout_s` seconds without progress."""
     with RequestTimeout(timeout_s):
         return await call
@@ -61,7 +59,7 @@ class CircuitBreaker:
     is_open: bool = field(default=False, init=False)
     _retry_at: float = field(default=0.0, init=False)
 
-    async def call(self, function: Callable[..., Awaitable[T]], *args: object, can_close: bool = True) -> T:
+    async def call[T](self, function: Callable[..., Awaitable[T]], *args: object, can_close: bool = True) -> T:
         """Call the store and return its reply.
 
         Args:
@@ -95,11 +93,13 @@ class CircuitBreaker:
             self._set_error("")
         return reply
 
-    async def try_call(self, function: Callable[..., Awaitable[T]], *args: object, can_close: bool = True) -> T | None:
+    async def try_call[T](
+        self, function: Callable[..., Awaitable[T]], *args: object, can_close: bool = True
+    ) -> T | None:
         """Call the store like `call`, but return `None` instead of raising."""
         try:
             return await self.call(function, *args, can_close=can_close)
-        except (StoreError, WireError):
+        except StoreError, WireError:
             return None
 
     def _set_error(self, error: str) -> None:

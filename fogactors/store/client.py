@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import ClassVar, NoReturn, TypeVar
+from typing import ClassVar, NoReturn
 
 import anyio
 from msgspec import Struct, json
@@ -30,8 +30,6 @@ from fogactors.store.statuses import StatusStore
 from fogactors.store.transport import Notifications, Operations, Transport
 from fogactors.util.entropy import jittered
 from fogactors.wire.calls import BAD_VALUE
-
-T = TypeVar("T", bound=Struct)
 
 
 class Store(
@@ -111,7 +109,7 @@ class Store(
         """Subscribe to channels. The subscription is active once the context is entered."""
         return self.transport.listen(*channels)
 
-    async def subscribe(
+    async def subscribe[T: Struct](
         self,
         channel: str | Sequence[str],
         kind: type[T],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
@@ -61,8 +61,6 @@ from fogactors.store.transport import Argument, BlockingTransport, Notifications
 from fogactors.util.clock import loop_time
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
@@ -275,7 +273,7 @@ class RedisTransport(Transport):
                 raise reply
             return reply
 
-    async def _request_alone(self, operation: str, command: str, send: Callable[[], Awaitable[T]]) -> T:
+    async def _request_alone[T](self, operation: str, command: str, send: Callable[[], Awaitable[T]]) -> T:
         """Call `send`, which uses the client directly, with a timeout."""
         with self._watch(operation, command), _request_timeout(operation, self.round_trip.extend(CALL_TIMEOUT_S)):
             await self._follow_primary()

@@ -6,7 +6,7 @@ import logging
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from fogactors.wire.messages import TaskMessage
 
 
-F = TypeVar("F", bound="Callable[..., Any]")
-
 NOTE_LIMIT: Final = 500
 """The maximum length of a progress note, in characters. The note is part of the task's status."""
 
@@ -29,7 +27,7 @@ current_node: Final = ContextVar("fogactors node", default="")
 """The name of the node whose executor is running the current task."""
 
 
-def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
+def step_decoder[F: Callable[..., Any]](decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
     """Register a decoder for a method whose step result cannot be decoded from its return annotation alone.
 
     For example, a handle is stored as an ID, so it must be reattached to its service when it is decoded.

@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext, s
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import FrameType, TracebackType
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from fogactors import errors
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
@@ -23,8 +23,6 @@ from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
 from fogactors.util.clock import is_simulated, utc_now
 from fogactors.util.tracing import correlated, traced, traceparent
 from fogactors.wire.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
-
-T = TypeVar("T")
 
 MAX_HEADERS: Final = 16_384
 """The maximum total length of a message's header names and values, in characters."""
@@ -147,7 +145,7 @@ def sending(message: Envelope, destination: str, *, is_flow: bool = False) -> Se
     return _UNUSED
 
 
-async def submit_in_worker(submit: Callable[[], Awaitable[T]]) -> T:
+async def submit_in_worker[T](submit: Callable[[], Awaitable[T]]) -> T:
     """Submit work on the application's behalf. The submit hooks run in a thread, where they may block."""
     from fogactors.util.bridge import with_calling_thread
 

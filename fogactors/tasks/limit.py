@@ -107,7 +107,7 @@ class Limit(Struct, frozen=True):
                     value = cast("Any", value[name])
                 else:
                     value = getattr(value, name)
-            except (KeyError, AttributeError):
+            except KeyError, AttributeError:
                 raise ValueError(f"the argument has no field {name!r}") from None
         hashed = fingerprint(value)
         # The fields of a structured value may include some that `[console] hide` applies to.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import logging
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, cast, overload
 from weakref import WeakKeyDictionary
 
 from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot, UsageError
@@ -35,12 +35,11 @@ SLOW: Final = "slow"
 CLOSE_S: Final = 10.0
 """The timeout in seconds for closing a resource."""
 
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("fogactors.resources")
 
 
-class Resource(Generic[T]):
+class Resource[T]:
     """A resource that is shared by a service's tasks.
 
     The `@service.resource` decorator creates a resource from a generator function that yields one value.
@@ -246,7 +245,7 @@ class ProcessResources:
         self._stack = stack
         self._getters: dict[Resource[Any], Callable[[], Any]] = {}
 
-    def get(self, resource: Resource[T]) -> T:
+    def get[T](self, resource: Resource[T]) -> T:
         """Return a resource's value, opening it if necessary. Exceptions from the generator propagate.
 
         Raises `StartFailed` if the resource has failed and is not open again yet.
@@ -255,7 +254,7 @@ class ProcessResources:
             self._getters[resource] = self._open(resource)
         return self._getters[resource]()
 
-    def _open(self, resource: Resource[T]) -> Callable[[], T]:
+    def _open[T](self, resource: Resource[T]) -> Callable[[], T]:
         function = resource._function  # pyright: ignore[reportPrivateUsage]
         if not inspect.isasyncgenfunction(function):
             value = self._enter(contextmanager(function)())
@@ -270,7 +269,7 @@ class ProcessResources:
         loop = portal.call(asyncio.get_running_loop)
         return lambda: resource._value_in(loop)  # pyright: ignore[reportPrivateUsage]
 
-    def _enter(self, manager: AbstractContextManager[T]) -> T:
+    def _enter[T](self, manager: AbstractContextManager[T]) -> T:
         value = manager.__enter__()
         # Never throw this process's errors into the generator.
         self._stack.callback(manager.__exit__, None, None, None)
@@ -295,7 +294,7 @@ class Use:
         return f"use({self.resource.name})"
 
 
-def use(resource: Resource[T]) -> T:
+def use[T](resource: Resource[T]) -> T:
     """Declare that a parameter receives a resource from the worker.
 
     Use the return value as the parameter's default::
@@ -397,7 +396,7 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack, on_fa
 
 
 @asynccontextmanager
-async def _in_threads(function: Callable[[], Generator[T]]) -> AsyncGenerator[T]:
+async def _in_threads[T](function: Callable[[], Generator[T]]) -> AsyncGenerator[T]:
     """Open and close a synchronous resource in worker threads, because either operation may block."""
 
     manager = contextmanager(function)()

@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
 import anyio
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.executor.held import HeldTask
 
-
-T = TypeVar("T")
 
 current: Final[ContextVar[TaskSlot | None]] = ContextVar("fogactors place", default=None)
 """The slot of the current task, or `None` outside a task."""
@@ -71,7 +69,7 @@ class TaskSlot:
         self.is_over = False
         renew_capture()
 
-    async def released_during(self, wait: Callable[[], Awaitable[T]]) -> T:
+    async def released_during[T](self, wait: Callable[[], Awaitable[T]]) -> T:
         """Release the slot while `wait` runs, and return the result of `wait`. Several waits may run concurrently.
 
         If `wait` raises an error, such as a timeout, the error propagates before the slot is reacquired, because the
@@ -157,7 +155,7 @@ def _call(function: Callable[[], object]) -> object:
     return function()
 
 
-async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
+async def waiting[T](wait: Callable[[], Awaitable[T]]) -> T:
     """Wait for another task or for the store. If the caller is itself a task, release its slot during the wait.
 
     Raises:

@@ -27,13 +27,10 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    Generic,
     Literal,
     NoReturn,
-    ParamSpec,
     Protocol,
     TypedDict,
-    TypeVar,
     Union,
     cast,
     get_args,
@@ -87,10 +84,6 @@ if TYPE_CHECKING:
     from fogactors.tasks.executor.inspection import Inspection
     from fogactors.wire.messages import ErrorInfo, Priority, TaskMessage
 
-
-P = ParamSpec("P")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 Decoded = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of a call."""
@@ -268,7 +261,7 @@ class SubmitsTasks(RelayTarget, Protocol):
 
     def outline(self, task: TaskDef[..., Any], returned: Work[Any]) -> object: ...
 
-    def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> Handle[R]: ...
+    def restore_flow[R](self, task: TaskDef[..., R], flow_id: str) -> Handle[R]: ...
 
     async def submit_each(self, task: Any, /, *args: Any, **kwargs: Any) -> dict[str, Handle[Any]]: ...
 
@@ -280,7 +273,7 @@ def _reject_pipe(left: object, right: object) -> NoReturn:
     raise TypeError("steps cannot be combined with `|`; use chain(a, b) to run them in sequence")
 
 
-class TaskDef(Generic[P, R]):
+class TaskDef[**P, R]:
     """A function that can be submitted as a task. The `@task` and `@service.task` decorators create it.
 
     Use `submit` to run the task on a worker, or call the object directly to run the function in the current process::
@@ -707,7 +700,7 @@ class TaskDef(Generic[P, R]):
             raise WireError(f"task {self.name}: the result does not match the return annotation: {error}") from error
 
 
-class Work(Generic[R_co]):
+class Work[R]:
     """A task call or a flow. If a step returns `Work`, that work replaces the step and provides the step's result."""
 
     __slots__ = ()
@@ -761,7 +754,7 @@ def _unwrap_work(hint: Any) -> Any:
     return Union[choices]  # noqa: UP007
 
 
-class TaskCall(Work[R]):
+class TaskCall[R](Work[R]):
     """A task call that has not been submitted yet. It holds the task, its options and the JSON-encoded arguments."""
 
     __slots__ = ("args", "task")
@@ -804,7 +797,7 @@ def call_advice(value: object) -> str:
     return f"write `{name}.call(...)`"
 
 
-class PartialCall(Struct, Generic[R], frozen=True):
+class PartialCall[R](Struct, frozen=True):
     """A task with some of its arguments bound and encoded as JSON. `open` lists the unbound parameters."""
 
     task: TaskDef[..., R]
@@ -819,14 +812,14 @@ class PartialCall(Struct, Generic[R], frozen=True):
         return f"<partial call of {self.task.name}>"
 
 
-class AsyncTaskDef(TaskDef[P, R]):
+class AsyncTaskDef[**P, R](TaskDef[P, R]):
     """A task whose function is `async`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         return self.fn(*args, **kwargs)
 
 
-class SyncTaskDef(TaskDef[P, R]):
+class SyncTaskDef[**P, R](TaskDef[P, R]):
     """A task whose function is synchronous, so it runs in a thread or in a child process."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -964,11 +957,11 @@ process_tasks: dict[tuple[str, str], TaskDef[..., Any]] = {}
 # overload that matches.
 class _Decorator(Protocol):
     @overload
-    def __call__(  # pyright: ignore[reportOverlappingOverload]
+    def __call__[**P, R](  # pyright: ignore[reportOverlappingOverload]
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> AsyncTaskDef[P, R]: ...
     @overload
-    def __call__(self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
+    def __call__[**P, R](self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
 
 
 class TaskDecorator:
@@ -981,11 +974,11 @@ class TaskDecorator:
         self._service = service
 
     @overload
-    def __call__(  # pyright: ignore[reportOverlappingOverload]
+    def __call__[**P, R](  # pyright: ignore[reportOverlappingOverload]
         self, fn: Callable[P, Coroutine[Any, Any, R]], /
     ) -> AsyncTaskDef[P, R]: ...
     @overload
-    def __call__(self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
+    def __call__[**P, R](self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
     @overload
     def __call__(self, /, **options: Unpack[DefinitionOptions]) -> _Decorator: ...
     def __call__(self, fn: Callable[..., Any] | None = None, /, **options: Unpack[DefinitionOptions]) -> Any:

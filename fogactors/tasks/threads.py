@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import closing, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 from weakref import WeakValueDictionary
 
 import anyio
@@ -27,7 +27,6 @@ try:
 except ImportError:
     library_marker = None
 
-T = TypeVar("T")
 
 ThreadSlot = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A reserved thread. Call it with a function to run that function in the thread."""
@@ -299,7 +298,7 @@ class ThreadScope:
         self._scope = anyio.CancelScope()
         self._child = anyio.CancelScope()
 
-    async def run_sync(self, function: Callable[[], T]) -> T:
+    async def run_sync[T](self, function: Callable[[], T]) -> T:
         """Call a function in a thread and return its result. The thread starts at once, regardless of any limit.
 
         `asyncio.Task.cancel` interrupts the wait, whereas an anyio cancellation waits for the thread.
@@ -341,7 +340,7 @@ class ThreadScope:
 
 
 @types.coroutine
-def _close_on_cancel(coroutine: Coroutine[Any, None, T]) -> Generator[Any, None, T]:
+def _close_on_cancel[T](coroutine: Coroutine[Any, None, T]) -> Generator[Any, None, T]:
     """Await a coroutine, but close it on cancellation instead of throwing `CancelledError` into it.
 
     Since version 4.17, anyio catches that error and continues to wait for the thread, which may never exit.

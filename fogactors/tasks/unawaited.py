@@ -13,18 +13,16 @@ from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from functools import update_wrapper
 from types import FrameType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from fogactors.errors import NotAwaited
 from fogactors.tasks.retry import Skip
-
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _PRUNE_MARGIN: Final = 16
 _current: Final[ContextVar[AwaitCheck | None]] = ContextVar("fogactors await check", default=None)
 
 
-def must_await(alternative: str = "") -> Callable[[F], F]:
+def must_await[F: Callable[..., Coroutine[Any, Any, Any]]](alternative: str = "") -> Callable[[F], F]:
     """Return a decorator for an async method whose calls `AwaitCheck` verifies.
 
     Args:

@@ -14,14 +14,13 @@ import selectors
 import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 
 from fogactors.util.clock import monotonic, time_source, unix_time, utc_now
 
-T = TypeVar("T")
 _Events = list[tuple[selectors.SelectorKey, int]]
 
 FREE_ITERATIONS: Final = 1000
@@ -98,7 +97,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         with time_source(self.clock):
             super().run_forever()
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Call a function in an executor, and let the clock run at real speed until it returns."""
         done = super().run_in_executor(executor, func, *args)
         self.clock.expect_thread(done)
@@ -155,7 +154,7 @@ class _Selector(selectors.DefaultSelector):
         return self._wrapper(super().select, timeout)
 
 
-def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float = 30 * 86_400.0) -> T:
+def run_virtual[T](main: Callable[..., Awaitable[T]], *args: Any, within_s: float = 30 * 86_400.0) -> T:
     """Run an async function on a `VirtualLoop`.
 
     For example::

@@ -33,7 +33,7 @@ class Failures:
         """Raise the next injected error for a task, if there is one. This method is thread-safe."""
         try:
             error = self._armed[name].popleft()
-        except (KeyError, IndexError):
+        except KeyError, IndexError:
             return
         if isinstance(error, Exception):
             # Reset the traceback, which would otherwise grow each time the same exception is raised.

@@ -33,7 +33,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import anyio
 import anyio.lowlevel
@@ -83,9 +83,6 @@ from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.messages import Load, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 NODE: Final = "node"
 BACKOFF: Final = Backoff(first_s=0.05, max_s=0.2)
@@ -142,7 +139,7 @@ class Fog:
     settings: Settings
     _runs: list[RunSubmitted]
 
-    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def submit[**P, R](self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task to the test system, and wait for the broker to confirm it.
 
         Args:

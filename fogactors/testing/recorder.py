@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
 from fogactors.core import ActorSystem, Events
 from fogactors.util.durations import Duration, to_seconds
-
-E = TypeVar("E")
 
 
 class EventRecorder:
@@ -49,7 +47,7 @@ class EventRecorder:
     ) -> None:
         self._unsubscribe()
 
-    def of(self, kind: type[E], path: str | None = None) -> list[E]:
+    def of[E](self, kind: type[E], path: str | None = None) -> list[E]:
         """Filter the recorded events.
 
         Args:
@@ -69,7 +67,7 @@ class EventRecorder:
         """Delete the recorded events, so that `wait_for` finds only later ones."""
         self.events.clear()
 
-    async def wait_for(
+    async def wait_for[E](
         self,
         kind: type[E],
         /,

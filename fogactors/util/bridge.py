@@ -13,13 +13,11 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future, InvalidStateError, wait
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import anyio
 
 from fogactors.errors import BusUnavailable, UsageError
-
-T = TypeVar("T")
 
 LOOP_STOPPED: Final = "the event loop has stopped; the call may have been executed; call connect() again"
 
@@ -63,7 +61,7 @@ class _CallingThread:
 _calling_thread: Final[ContextVar[_CallingThread | None]] = ContextVar("fogactors calling thread", default=None)
 
 
-async def run_in_calling_thread(function: Callable[[], T]) -> T:
+async def run_in_calling_thread[T](function: Callable[[], T]) -> T:
     """Call a function in the thread that is waiting for the current `LoopCall`, or directly if there is none."""
     thread = _calling_thread.get()
     if thread is None:
@@ -94,7 +92,7 @@ async def run_in_calling_thread(function: Callable[[], T]) -> T:
     return outcome.result()
 
 
-class LoopCall(Generic[T]):
+class LoopCall[T]:
     """An async function call that runs in another thread's event loop, with a copy of the caller's context.
 
     Args:
@@ -216,7 +214,7 @@ class LoopCall(Generic[T]):
             )
 
 
-async def in_new_thread(function: Callable[[], T]) -> T:
+async def in_new_thread[T](function: Callable[[], T]) -> T:
     """Call a function, such as a DNS lookup, in a daemon thread that exits as soon as the function returns.
 
     The idle threads of a pool cause errors after a fork, or if gevent patches `threading` after they have started.
@@ -243,7 +241,7 @@ def in_event_loop() -> bool:
     return True
 
 
-async def with_calling_thread(function: Callable[[], Awaitable[T]]) -> T:
+async def with_calling_thread[T](function: Callable[[], Awaitable[T]]) -> T:
     """Run a function that has no calling thread, and start a thread to serve its calls to `run_in_calling_thread`."""
     thread = _CallingThread()
     done: Future[None] = Future()

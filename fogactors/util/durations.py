@@ -2,14 +2,12 @@
 
 from dataclasses import fields
 from datetime import timedelta
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 Duration = float | timedelta
 
 
-def to_seconds(value: T | timedelta) -> T | float:
+def to_seconds[T](value: T | timedelta) -> T | float:
     """Convert a `timedelta` to seconds. Return any other value unchanged, so that the caller can validate it."""
     return value.total_seconds() if isinstance(value, timedelta) else value
 

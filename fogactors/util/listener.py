@@ -142,7 +142,7 @@ class Listener:
                 for _ in range(ACCEPT_BATCH):
                     self._accept(sock)
                     await self._enforce_limit()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 continue
             except OSError:  # The process is out of file descriptors or memory. Clients wait in the backlog.
                 await asyncio.sleep(RETRY_S)

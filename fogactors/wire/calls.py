@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from types import TracebackType
 
-T = TypeVar("T")
-
 
 BAD_VALUE: Final = (TypeError, ValueError, OverflowError, RecursionError)
 """The exceptions raised when a value cannot be encoded or decoded. For example, invalid data and lone surrogates raise
@@ -312,7 +310,7 @@ class Function:
         module = sys.modules.get(getattr(inner, "__module__", None) or "")
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
-    def pop_injected(self, kind: type[T]) -> dict[str, T]:
+    def pop_injected[T](self, kind: type[T]) -> dict[str, T]:
         """Remove each parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
         taken = {
             name: parameter.default

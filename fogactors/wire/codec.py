@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from functools import cache
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 from msgspec import Raw, Struct
@@ -27,8 +27,6 @@ _QUOTED: Final = 400
 """The maximum number of characters to quote from a msgspec error."""
 _QUOTED_SCHEMA: Final = 40
 """The maximum number of characters to quote from an unexpected schema."""
-
-M = TypeVar("M", bound=Struct)
 
 
 class _Head(Struct):
@@ -102,7 +100,7 @@ def encode(message: Struct, content_type: str = JSON) -> bytes:
     raise WireError(_unknown(plan.label, content_type))
 
 
-def decode(body: bytes | bytearray | memoryview, type: type[M], content_type: str = JSON) -> M:  # noqa: A002
+def decode[M: Struct](body: bytes | bytearray | memoryview, type: type[M], content_type: str = JSON) -> M:  # noqa: A002
     """Decode a message. Unknown fields are ignored, and every version of the schema is accepted.
 
     Args:
@@ -154,7 +152,7 @@ def _media_type(content_type: str) -> str:
     return content_type.partition(";")[0].strip().lower() or JSON
 
 
-def _in_utc(message: M, plan: _Plan) -> M:
+def _in_utc[M: Struct](message: M, plan: _Plan) -> M:
     changed: dict[str, datetime] = {}
     for name in plan.times:
         moment: datetime | None = getattr(message, name)
@@ -166,7 +164,7 @@ def _in_utc(message: M, plan: _Plan) -> M:
     return msgspec.structs.replace(message, **changed) if changed else message
 
 
-def _raws_to_msgpack(message: M, plan: _Plan) -> M:
+def _raws_to_msgpack[M: Struct](message: M, plan: _Plan) -> M:
     changed: dict[str, Raw] = {}
     for name, default in plan.raws:
         raw: Raw | None = getattr(message, name)
@@ -176,7 +174,7 @@ def _raws_to_msgpack(message: M, plan: _Plan) -> M:
     return msgspec.structs.replace(message, **changed) if changed else message
 
 
-def _raws_to_json(message: M, plan: _Plan) -> M:
+def _raws_to_json[M: Struct](message: M, plan: _Plan) -> M:
     for name, default in plan.raws:
         raw: Raw | None = getattr(message, name)
         if raw is None or raw is default:

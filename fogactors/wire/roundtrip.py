@@ -71,7 +71,7 @@ def is_equal(sent: Any, received: Any) -> bool:
     """Return whether two values compare equal. Return false if they cannot be compared, as arrays cannot."""
     try:
         return (sent == received) is True
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return False
 
 
@@ -108,7 +108,7 @@ def _is_identical(sent: Any, received: Any) -> bool:
         # values.
         marshal.dumps(sent, 2)
         return sent == received
-    except (ValueError, AttributeError):  # A user's `__eq__` may expect an instance of its own class.
+    except ValueError, AttributeError:  # A user's `__eq__` may expect an instance of its own class.
         return False
 
 

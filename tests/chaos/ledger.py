@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from functools import cached_property
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -165,7 +165,6 @@ class Snapshot(Entry):
     permanent_keys: list[str] = []
 
 
-E = TypeVar("E", bound=Entry)
 _DECODER = msgspec.json.Decoder(
     Submitted
     | Cancelled
@@ -214,7 +213,7 @@ class Ledger:
         complete_lines = path.read_bytes().rpartition(b"\n")[0]
         return cls(_DECODER.decode_lines(complete_lines))
 
-    def __getitem__(self, kind: type[E]) -> list[E]:
+    def __getitem__[E: Entry](self, kind: type[E]) -> list[E]:
         return self._entries[kind]
 
     @cached_property

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import cycle
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
@@ -60,7 +60,6 @@ INCREMENTS = {
 }
 """The tasks that return their argument plus one, and their relative frequencies."""
 
-T = TypeVar("T")
 Operation = Callable[[int, Random], Awaitable[None]]
 
 
@@ -86,13 +85,13 @@ async def read_result(task_id: str) -> None:
 async def _perform(operation: Operation, number: int, rng: Random) -> None:
     try:
         await operation(number, rng)
-    except (BusError, StoreError):
+    except BusError, StoreError:
         pass  # Nothing is guaranteed about an operation that was not confirmed.
     except Exception as error:
         record(Unexpected("client", f"{operation!r} raised {error!r}"))
 
 
-async def _retry(action: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](action: Callable[[], Awaitable[T]]) -> T:
     """Repeat an action until the servers confirm it."""
     while True:
         with suppress(BusError, StoreError):
@@ -288,7 +287,7 @@ async def resume_flow(
         try:
             await _record_signed_results(handle.id)
             await resume(handle.id)
-        except (BusError, StoreError):
+        except BusError, StoreError:
             await anyio.sleep(RETRY_S)
         record(Resumed(handle.id, since))
     # After a lost reply, the client may miss a failure, so only the generation tells how many there were.

@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from unittest.mock import patch
 
 import anyio
@@ -35,13 +35,11 @@ from fogactors.util.entropy import random_source
 from fogactors.wire.sites import site_login
 from tests.formats.app import SITE
 
-T = TypeVar("T")
-
 CENTER_URL, SITE_URL = "memory://center", f"memory://{SITE}"
 ROLES = ("dlq-reaper",)
 
 
-def run(main: Callable[[], Awaitable[T]], start: datetime) -> T:
+def run[T](main: Callable[[], Awaitable[T]], start: datetime) -> T:
     """Run a function in virtual time. The start time also seeds the IDs, so that a later run does not repeat them."""
 
     async def bounded() -> T:

@@ -14,8 +14,6 @@ from tests.support.errors import raises
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
-# ruff: noqa: F821
-
 shop = Service("shop")
 paid = asyncio.Queue()
 

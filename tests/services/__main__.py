@@ -159,7 +159,7 @@ async def _stop_shielded(server: Server) -> None:
         await server.stop(grace_s=0)  # The data is no longer needed.
 
 
-async def _command(program: Sequence[str], environment: dict[str, str], received: "list[signal.Signals]") -> int:
+async def _command(program: Sequence[str], environment: dict[str, str], received: list[signal.Signals]) -> int:
     """Run the command until it exits. After a signal, give it a grace period to stop."""
     # Without this, the command would keep running without its services if this process were killed.
     follow = ("setpriv", "--pdeathsig", "TERM", "--") if shutil.which("setpriv") else ()
@@ -189,7 +189,7 @@ async def _end_command(process: Process, number: signal.Signals) -> None:
 
 
 @asynccontextmanager
-async def _cancelled_by_signals() -> AsyncGenerator["list[signal.Signals]"]:
+async def _cancelled_by_signals() -> AsyncGenerator[list[signal.Signals]]:
     """Cancel the block on the first signal so that it can clean up. Yield the list of received signals."""
     received: list[signal.Signals] = []
 
@@ -206,7 +206,7 @@ async def _cancelled_by_signals() -> AsyncGenerator["list[signal.Signals]"]:
         group.cancel_scope.cancel()
 
 
-def _exit_code(received: "list[signal.Signals]") -> int:
+def _exit_code(received: list[signal.Signals]) -> int:
     return 128 + received[0] if received else 0
 
 

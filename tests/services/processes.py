@@ -26,7 +26,7 @@ class ProcessId:
     started: str
 
     @classmethod
-    def of(cls, pid: int) -> "ProcessId":
+    def of(cls, pid: int) -> ProcessId:
         """Identify a running process. Raise `ProcessLookupError` if it does not exist."""
         started = _started(pid)
         if started is None:
@@ -47,7 +47,7 @@ class ProcessId:
 def _started(pid: int) -> str | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The program name is in parentheses and can contain any character, so split at the last parenthesis.
     fields = stat.rpartition(")")[2].split()

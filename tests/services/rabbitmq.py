@@ -202,7 +202,7 @@ class RabbitMQ(Server):
                 connection = await aiormq.connect(self.amqp_url)
                 version = str(connection.server_properties["version"])
                 await connection.close()
-        except (OSError, TimeoutError, http.client.HTTPException, ServiceFailed, aiormq.AMQPError):
+        except OSError, TimeoutError, http.client.HTTPException, ServiceFailed, aiormq.AMQPError:
             return None
         return version
 

@@ -85,7 +85,7 @@ class RedisServer(Server):
         try:
             await client.ping()  # Unlike INFO, this fails while Redis is loading its data.
             info = await client.info("server")
-        except (RedisError, OSError):
+        except RedisError, OSError:
             return None
         finally:
             await client.aclose()

@@ -82,7 +82,7 @@ class Running:
         return json.dumps(asdict(self))
 
     @classmethod
-    def load(cls, text: str) -> "Running":
+    def load(cls, text: str) -> Running:
         data = json.loads(text)
         return cls(tuple(ProcessId(**process) for process in data["processes"]), data["container"])
 

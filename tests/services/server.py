@@ -270,7 +270,7 @@ def free_ports() -> int:
     raise ServiceFailed(f"no free ports between {_PORTS.start} and {_PORTS.stop}")
 
 
-def _spawn(command: list[str], console: Path) -> "subprocess.Popen[bytes]":
+def _spawn(command: list[str], console: Path) -> subprocess.Popen[bytes]:
     with console.open("ab") as output:
         # Use a separate session so that Ctrl-C in the terminal does not reach the server.
         return subprocess.Popen(command, stdin=DEVNULL, stdout=output, stderr=STDOUT, start_new_session=True)

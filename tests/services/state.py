@@ -47,7 +47,7 @@ class Record:
         fresh.rename(self.folder / "service.json")
 
     @classmethod
-    def load(cls, folder: Path) -> "Record":
+    def load(cls, folder: Path) -> Record:
         data = json.loads((folder / "service.json").read_text(encoding="utf-8"))
         owner = None if data["owner"] is None else ProcessId(*data["owner"])
         return cls(folder, data["release"], Running.load(data["running"]), owner, data["variables"])

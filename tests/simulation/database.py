@@ -2,15 +2,12 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import sqlalchemy as sa
 
 from fogactors import Service
 from fogactors.contrib.sqlalchemy import Outbox
 from fogactors.service.outbox.table import Queries
-
-T = TypeVar("T")
 
 
 class InlineOutbox(Outbox):
@@ -23,5 +20,5 @@ class InlineOutbox(Outbox):
         super().__init__(service, self.engine, metadata)
         metadata.create_all(self.engine)
 
-    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+    async def _run_queries[T](self, function: Callable[[Queries], T]) -> T:
         return self._transact(function)

@@ -9,7 +9,7 @@ from collections.abc import Coroutine
 from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import anyio
@@ -27,8 +27,6 @@ from tests.simulation.plan import Plan
 from tests.simulation.system import CLIENTS, REAPER, Role, System
 from tests.simulation.workload import ACCOUNTS, FEATURES, ChangedTask, Client, FinalState, Operation, Probe, retry
 from tests.simulation.world import Process
-
-T = TypeVar("T")
 
 SETTLE_S = 600.0
 """The time limit for all work to finish after the last fault. A sweep must also empty the backup queue."""
@@ -246,7 +244,7 @@ class _Run:
             self.history.require(each.task_id in self._lost_ticks(), Guarantee.FINISHES, "", detail)
 
 
-async def _call(process: Process, coroutine: Coroutine[Any, Any, T]) -> T:
+async def _call[T](process: Process, coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in another simulated process, and return its result."""
     caller, done = asyncio.get_running_loop(), asyncio.Event()
     task = process.start(coroutine)

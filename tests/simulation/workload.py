@@ -15,7 +15,7 @@ from functools import partial
 from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import json
 from sqlalchemy.orm import Session
@@ -28,8 +28,6 @@ from tests.simulation.app import ATTEMPTS, SITE, TIMER_S
 from tests.simulation.history import Run
 from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use
 from tests.simulation.system import System
-
-T = TypeVar("T")
 
 ACCOUNTS = ("a", "b", "c", "d")
 CANCEL_S = 5.0
@@ -73,7 +71,7 @@ class FinalState:
         return found
 
 
-async def retry(request: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](request: Callable[[], Awaitable[T]]) -> T:
     """Retry a request until it succeeds. The run's deadline limits the wait."""
     while True:
         with suppress(FogError):

@@ -6,7 +6,6 @@ import asyncio
 import gc
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import anyio
 
@@ -14,8 +13,6 @@ from fogactors.store import Store
 from fogactors.store.connect import create_store
 from tests.services import RedisServer
 from tests.support.proxy import TcpProxy
-
-T = TypeVar("T")
 
 
 @asynccontextmanager
@@ -50,7 +47,7 @@ async def far(server: RedisServer) -> AsyncIterator[tuple[Store, TcpProxy]]:
         proxy.resume()
 
 
-async def lose_the_answer(proxy: TcpProxy, operation: Awaitable[T]) -> T:
+async def lose_the_answer[T](proxy: TcpProxy, operation: Awaitable[T]) -> T:
     """Let Redis execute the operation, but drop the reply so that redis-py retries it."""
     answers: list[T] = []
 

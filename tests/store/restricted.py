@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TypeVar
 
 import redis.asyncio
 from redis.exceptions import RedisError, ResponseError
@@ -14,15 +13,13 @@ from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
 from tests.services.server import Server
 
-S = TypeVar("S", bound=Server)
-
 CLUSTER = {"cluster-enabled": "yes"}
 REPLICA = {"replicaof": "127.0.0.1 1"}
 EVICTING = {"maxmemory": "64mb", "maxmemory-policy": "allkeys-lru"}
 
 
 @asynccontextmanager
-async def started(server: S) -> AsyncIterator[S]:
+async def started[S: Server](server: S) -> AsyncIterator[S]:
     """Run a server, or skip the test if this machine cannot."""
     async with AsyncExitStack() as stack:
         try:
@@ -59,7 +56,7 @@ class RestrictedRedis(RedisServer):
                 await client.ping()
             except ResponseError:
                 pass  # AUTH has been renamed.
-            except (RedisError, OSError):
+            except RedisError, OSError:
                 return None
         return f"{self.release.version}.unknown"
 

@@ -72,7 +72,7 @@ async def fill(add) -> int:
     for number in range(10_000):
         try:
             await add(number)
-        except (StoreFull, Backpressure):
+        except StoreFull, Backpressure:
             return number
     raise AssertionError("the store accepted everything")
 

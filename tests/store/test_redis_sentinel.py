@@ -6,7 +6,6 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 from uuid import uuid4
 
 import anyio
@@ -38,7 +37,6 @@ from tests.support.tls import TlsRedis, copy_into, make_authority
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
-T = TypeVar("T")
 NEVER_S = 600
 """A `down_after_s` for tests in which the Sentinels must not react."""
 
@@ -64,7 +62,7 @@ async def client(url: str) -> AsyncIterator[Store]:
         await store.close()
 
 
-async def retried(call: Callable[[], Awaitable[T]]) -> T:
+async def retried[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call while the store is unavailable, as its callers do. A busy machine can delay any replica."""
     with anyio.fail_after(DEADLINE_S):
         while True:

@@ -9,11 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import pytest
-
-E = TypeVar("E", bound=BaseException)
 
 
 class Mentions:
@@ -35,7 +32,7 @@ class Mentions:
 
 
 @contextmanager
-def raises(kind: type[E], /, *data: object, **fields: object) -> Generator[pytest.ExceptionInfo[E]]:
+def raises[E: BaseException](kind: type[E], /, *data: object, **fields: object) -> Generator[pytest.ExceptionInfo[E]]:
     """Assert that the block raises `kind`, with these attribute values and a message that mentions the data."""
     __tracebackhide__ = True
     with pytest.raises(kind) as caught:

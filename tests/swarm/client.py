@@ -123,7 +123,7 @@ class LoadRun:
         self._options = [option for option, value in options.items() if value]
         self._id = ""
 
-    def __enter__(self) -> "LoadRun":
+    def __enter__(self) -> LoadRun:
         self.folder.mkdir(parents=True)
         self.folder.chmod(0o777)
         inside = f"/loads/{self.folder.name}"

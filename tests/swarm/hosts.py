@@ -176,7 +176,7 @@ class Engine:
         """Run the Docker client and return its output. Raise `SwarmFailed` if it fails."""
         return run((DOCKER, "--host", self.socket, *arguments), timeout=timeout, stdin=stdin)
 
-    def join(self, manager: "Engine", role: str) -> None:
+    def join(self, manager: Engine, role: str) -> None:
         """Join the Swarm of `manager` as a `manager` or a `worker`."""
         token = manager.docker("swarm", "join-token", "--quiet", role).strip()
         self.docker("swarm", "join", "--advertise-addr", self.address, "--token", token, f"{manager.address}:2377")

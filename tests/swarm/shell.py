@@ -5,7 +5,6 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import anyio
 
@@ -25,9 +24,6 @@ TOOLS = {
     "setpriv": "util-linux",
     "tar": "tar",
 }
-
-
-T = TypeVar("T")
 
 
 class SwarmFailed(Exception):
@@ -75,7 +71,7 @@ def run(
     return done.stdout
 
 
-def wait_for(what: str, look: Callable[[], T | None], *, timeout: float, every: float = 1.0) -> T:
+def wait_for[T](what: str, look: Callable[[], T | None], *, timeout: float, every: float = 1.0) -> T:
     """Call `look` until it returns a truthy value, and return that value. Raise `SwarmFailed` on a timeout.
 
     `every` is the polling interval in seconds. Most polls start processes, which take CPU time from the system under

@@ -165,7 +165,7 @@ class Stack:
                 answer = response.read()
                 if response.status < 300:
                     return json.loads(answer or b"null")
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 continue
             finally:
                 connection.close()

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 import pytest
@@ -34,7 +34,6 @@ from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.task import Registry, TaskDef, TaskOptions, call_of
 from tests.support.errors import Mentions, raises
 
-T = TypeVar("T")
 task = functools.partial(fogactors.task, registry=Registry())
 
 

@@ -35,7 +35,7 @@ class Echo:
                 async for chunk in stream:
                     self.heard += chunk
                     await stream.send(chunk)
-            except (anyio.BrokenResourceError, anyio.ClosedResourceError):
+            except anyio.BrokenResourceError, anyio.ClosedResourceError:
                 pass
             self.ended += 1
             tasks.cancel_scope.cancel()

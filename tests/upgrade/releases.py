@@ -22,7 +22,7 @@ def install_old_release() -> Path:
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run([*git, "cat-file", "-e", OLD_COMMIT], check=True, capture_output=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         pytest.skip(f"version 0.3 is installed from commit {OLD_COMMIT[:8]}, which requires a full Git clone")
     python = anyio.run(find_python, OLD_PYTHON_VERSION)
 

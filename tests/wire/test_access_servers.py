@@ -547,7 +547,7 @@ async def is_allowed(connection: Any, use: Use) -> bool:
         await use(await connection.channel())
     except aiormq.exceptions.ChannelAccessRefused:
         return False
-    except (aiormq.exceptions.ChannelPreconditionFailed, aiormq.exceptions.ChannelNotFoundEntity):
+    except aiormq.exceptions.ChannelPreconditionFailed, aiormq.exceptions.ChannelNotFoundEntity:
         return True
     raise AssertionError("the broker did what it was to refuse")
 

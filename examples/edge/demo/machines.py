@@ -54,7 +54,7 @@ class Server:
 
     @classmethod
     @asynccontextmanager
-    async def start(cls, log: Path, *command: str | Path, **variables: str) -> AsyncGenerator["Server"]:
+    async def start(cls, log: Path, *command: str | Path, **variables: str) -> AsyncGenerator[Server]:
         with log.open("w") as file:
             process = await asyncio.create_subprocess_exec(
                 *command, cwd=APPLICATION, env=os.environ | variables, stdout=file, stderr=STDOUT

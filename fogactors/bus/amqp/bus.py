@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import count
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 from weakref import WeakSet
 
 import anyio
@@ -48,8 +48,6 @@ DECLARE_TIMEOUT_S: Final = 60.0
 """The timeout for declaring one queue, exchange or binding. A majority of the nodes must store each declaration."""
 SENDING_MAX: Final = 1000
 """The maximum number of messages that `send` buffers while waiting for the broker. Additional messages are dropped."""
-
-C = TypeVar("C", bound=AmqpChannel)
 
 
 class AmqpBus:
@@ -166,7 +164,7 @@ class AmqpBus:
             else:
                 await pair.close()
 
-    def _register_channel(self, channel: C) -> C:
+    def _register_channel[C: AmqpChannel](self, channel: C) -> C:
         """Register a new channel, so that it is closed with this bus."""
         self._channels.add(channel)
         return channel

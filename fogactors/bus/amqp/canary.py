@@ -50,9 +50,9 @@ class CanaryChannel(Publisher):
         try:
             if await self.publish(canary):
                 return "confirming"
-        except (AccessRefused, Unroutable):
+        except AccessRefused, Unroutable:
             return "untestable"
-        except (BusError, TimeoutError):
+        except BusError, TimeoutError:
             pass
         if connection.close_reason is not None:
             return "unreachable"

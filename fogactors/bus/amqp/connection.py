@@ -15,7 +15,7 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct
 from pamqp import commands, frame
@@ -66,8 +66,6 @@ takes over a minute.
 _DEFAULT_FRAME_MAX: Final = 131_072
 _DEFAULT_CHANNEL_MAX: Final = 65_535
 _DESCRIPTION_CHARS: Final = 200
-
-T = TypeVar("T")
 
 
 class CloseReason(Struct, frozen=True):
@@ -470,7 +468,7 @@ def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyn
     return loop.call_at(due, fire)
 
 
-class Timeouts(Generic[T]):
+class Timeouts[T]:
     """A set of deadlines for items. All deadlines share one timer, because a timer per item would be expensive.
 
     As with `start_timeout`, deadlines that pass while the event loop is blocked are extended by one second.

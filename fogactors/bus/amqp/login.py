@@ -6,7 +6,7 @@ import base64
 import re
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 from pamqp import commands
@@ -36,10 +36,8 @@ OLDEST: Final = (4, 0)
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's `X509_V_FLAG_NO_CHECK_TIME`, which the `ssl` module does not define."""
 
-T = TypeVar("T")
 
-
-async def connect_any(
+async def connect_any[T](
     hosts: Hosts, order: list[int], deadline: float, attempt: Callable[[int, float], Awaitable[T]]
 ) -> T:
     """Call `attempt(index, timeout)` for each host in `order` until one call succeeds, and return that call's result.

@@ -128,7 +128,7 @@ class EncodedEntry(Struct, frozen=True):
         try:
             encoded = cls(schedule, *serialize(fields, serializer))
             encoded.decode(app)
-        except (SerializationError, SerializerNotInstalled):
+        except SerializationError, SerializerNotInstalled:
             return None
         return encoded if len(encoded.body) <= _MAX_BODY else None
 

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from kombu.matcher import match
@@ -29,7 +29,6 @@ from fogactors.wire.messages import ControlReply
 if TYPE_CHECKING:
     from fogactors.service.client.direct import DirectClient
 
-T = TypeVar("T")
 
 OWN_TASKS: Final = "fogactors."
 """The name prefix of the tasks that fogactors adds to the application."""
@@ -106,7 +105,7 @@ class WorkerQuery:
         """Return the running tasks. This requires the operator role."""
         return call_directly(self.service, self._active)
 
-    def _merge(self, merge: Callable[[list[WorkerSummary]], T]) -> dict[str, T]:
+    def _merge[T](self, merge: Callable[[list[WorkerSummary]], T]) -> dict[str, T]:
         if self.destination:
             found = self._summaries(self.timeout_s, self._has_destinations)
             found |= self._summaries(SAME_NAME_S)
@@ -195,5 +194,5 @@ async def _describe_task(commands: CommandClient, hostname: str, task_id: str, s
     return {**names, **arguments, "time_start": status.since.timestamp()}
 
 
-def _decode(reply: ControlReply, kind: type[T]) -> T | None:
+def _decode[T](reply: ControlReply, kind: type[T]) -> T | None:
     return msgspec.json.decode(reply.data or b"null", type=kind | None)

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from functools import cache
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 from urllib.parse import urlsplit
 
 from kombu.serialization import dumps
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from fogactors.service.client.base import Client
     from fogactors.service.client.direct import DirectClient
 
-T = TypeVar("T")
 
 SCHEME: Final = "fogactors://"
 TASK_OPTIONS: Final = ("at_once", "cpu", "memory_mb", "priority", "rate", "result_ttl", "tier")
@@ -136,23 +135,23 @@ def connection_of(service: Service, *, can_relay: bool = True) -> Service:
     return service
 
 
-def call(service: Service, function: Callable[[Client], Awaitable[T]]) -> T:
+def call[T](service: Service, function: Callable[[Client], Awaitable[T]]) -> T:
     """Run a function on the service's connection. Like Celery's API, this blocks even in an event loop."""
     return _block(lambda: service.blocking.run_in_loop(lambda _: service.internals.use(function)))
 
 
-def call_directly(service: Service, function: Callable[[DirectClient], Awaitable[T]]) -> T:
+def call_directly[T](service: Service, function: Callable[[DirectClient], Awaitable[T]]) -> T:
     """Run a function that needs the broker or store client. A child process opens a separate connection for it."""
     service = connection_of(service, can_relay=False)
     return _block(lambda: service.blocking.run_in_loop(lambda _: service.internals.connection.run(function)))
 
 
-def call_unconnected(function: Callable[[], Awaitable[T]]) -> T:
+def call_unconnected[T](function: Callable[[], Awaitable[T]]) -> T:
     """Run a function in the background event loop, without connecting a service."""
     return _block(lambda: loop.current().call(function))
 
 
-def _block(function: Callable[[], T]) -> T:
+def _block[T](function: Callable[[], T]) -> T:
     if not in_event_loop():
         return function()
     with ThreadPoolExecutor(1) as pool:

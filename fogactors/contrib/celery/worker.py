@@ -75,7 +75,7 @@ def _read_memory_limit(app: Any) -> int:
     value = app.conf.worker_max_memory_per_child
     try:
         return int(value or 0)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(f"worker_max_memory_per_child must be a number of KiB, not {value!r}") from None
 
 

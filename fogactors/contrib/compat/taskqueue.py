@@ -28,7 +28,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from functools import cached_property
-from typing import Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Literal, TypedDict, Unpack
 
 import anyio
 from msgspec import Raw
@@ -66,9 +66,6 @@ from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES
 from fogactors.wire.url import MEMORY
 from fogactors.wire.work import priority_of
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
-
 TASK_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=1024.0, jitter=False)
 """The default retry policy for tasks.
 
@@ -89,7 +86,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
 
 
 @dataclass(eq=False, repr=False)
-class QueueTask(legacy.CompatTask, ProgressReporter, Generic[T]):
+class QueueTask[T](legacy.CompatTask, ProgressReporter):
     """A running task, as passed to a `TaskQueue` handler.
 
     Attributes:
@@ -437,7 +434,7 @@ class TaskQueue(Connected, TaskQueueOptions):
 
     # -- running tasks
 
-    def handler(self, task_type: str, **options: Unpack[HandlerOptions]) -> Callable[[F], F]:
+    def handler[F: Callable[..., Any]](self, task_type: str, **options: Unpack[HandlerOptions]) -> Callable[[F], F]:
         """Return a decorator that registers a task handler, as in `@queue.handler("report")`.
 
         Args:

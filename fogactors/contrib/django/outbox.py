@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import anyio.to_thread
 from django.apps import apps
@@ -19,9 +19,6 @@ from fogactors.service.outbox.publisher import OutboxPublisher
 from fogactors.service.outbox.table import LeasedRow, Queries, RowLease
 from fogactors.service.outbox.writer import OutboxWriter, Row
 from fogactors.tasks.task import TaskCall
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 
 class Outbox:
@@ -48,10 +45,10 @@ class Outbox:
         self._publisher = OutboxPublisher(service, self._run_queries, on)
 
     @overload
-    def submit(self, work: Flow[R], /) -> BlockingFlowHandle[R]: ...
+    def submit[R](self, work: Flow[R], /) -> BlockingFlowHandle[R]: ...
     @overload
-    def submit(self, work: TaskCall[R], /) -> BlockingHandle[R]: ...
-    def submit(self, work: TaskCall[R] | Flow[R], /) -> BlockingHandle[R]:
+    def submit[R](self, work: TaskCall[R], /) -> BlockingHandle[R]: ...
+    def submit[R](self, work: TaskCall[R] | Flow[R], /) -> BlockingHandle[R]:
         """Submit a task or a flow if, and only if, the current transaction commits.
 
         Outside a transaction, the work is committed immediately. The broker and the store are not contacted, unless the
@@ -85,7 +82,7 @@ class Outbox:
             )
         self._publisher.wake()
 
-    async def _run_queries(self, function: Callable[[Queries], T]) -> T:
+    async def _run_queries[T](self, function: Callable[[Queries], T]) -> T:
         def run() -> T:
             database = connections[self._using]
             self._check_database(database.settings_dict["NAME"])

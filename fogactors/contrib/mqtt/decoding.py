@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 from msgspec import Struct, inspect
@@ -14,10 +14,8 @@ from fogactors import File
 from fogactors.tasks.payloads.references import iter_untrusted
 from fogactors.wire.calls import from_json
 
-T = TypeVar("T")
 
-
-class MqttMessage(Struct, Generic[T], frozen=True):
+class MqttMessage[T](Struct, frozen=True):
     """A payload together with its topic. Annotate a parameter as `MqttMessage[float]`, for example, to receive both.
 
     Attributes:

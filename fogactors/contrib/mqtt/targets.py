@@ -14,6 +14,7 @@ from fogactors.contrib.mqtt.decoding import parser_for
 from fogactors.features.messaging.event import check_event_type
 from fogactors.tasks.task import TaskDef
 from fogactors.util.entropy import random_hex
+from fogactors.wire.aliases import expand_aliases
 
 Send = Callable[[Any], Awaitable[object]]
 """A function that sends a value or a list of values, and returns when the write is durable."""
@@ -74,7 +75,7 @@ class ActorTarget(RouteTarget):
 
         hints = get_type_hints(method, include_extras=True)
         _, *parameters = inspect.signature(method).parameters.values()
-        types = {parameter.name: hints.get(parameter.name, Any) for parameter in parameters}
+        types = {parameter.name: expand_aliases(hints.get(parameter.name, Any)) for parameter in parameters}
         required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
         arguments = [name for name in segments if name != KEY or KEY in types]
         self._parameters = _TargetParameters(self.name, types, required, arguments)

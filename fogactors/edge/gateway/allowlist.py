@@ -7,14 +7,12 @@ then scopes the IDs and keys among them, and converts the times.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import asdict
 
 from fogactors.wire.messages import ActorMessage, EventMessage, Heartbeat, Load, RpcRequest, TaskMessage
-
-M = TypeVar("M", bound=Struct)
 
 _TRACING: Final = ("correlation_id", "traceparent", "headers")
 
@@ -44,7 +42,7 @@ ALLOWED: Final[Mapping[type[Struct], frozenset[str]]] = {
 }
 
 
-def copy_allowed(message: M, **trusted: object) -> M:
+def copy_allowed[M: Struct](message: M, **trusted: object) -> M:
     """Return a message with the fields that a site may set, and with the gateway's `trusted` values."""
     kind = type(message)
     allowed = ALLOWED[kind]

@@ -288,7 +288,7 @@ class Deliveries:
                 if parcel is None:
                     continue
                 results[local_id] = parcel
-            except (ResultExpired, WireError):
+            except ResultExpired, WireError:
                 results[local_id] = None
             self._peer.remember(task_id)  # The reply may be lost.
         for local_id in results:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 import anyio
@@ -42,8 +42,6 @@ from fogactors.wire.binary import format_size
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ControlReply, TaskMessage
 from fogactors.wire.operations import Blob, Parcel
-
-T = TypeVar("T")
 
 INLINE_BYTES: Final = 16 * 1024
 """The size above which a message for a site is sent in parts."""
@@ -322,7 +320,7 @@ def _quote_pattern(grant: str) -> str:
     return grant
 
 
-def _add(items: OrderedDict[T, None], item: T, limit: int) -> None:
+def _add[T](items: OrderedDict[T, None], item: T, limit: int) -> None:
     """Add an item to the end of an ordered set, and remove the oldest item if the set exceeds `limit`."""
     items[item] = None
     items.move_to_end(item)

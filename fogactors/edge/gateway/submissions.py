@@ -475,7 +475,7 @@ class SiteSubmissions:
         while queue not in room:
             try:
                 info = await center.bus.inspect(queue)
-            except (QueueMissing, AccessRefused):
+            except QueueMissing, AccessRefused:
                 room[queue] = sys.maxsize, False
                 break
             free = center.settings.events.max_length - info.ready - center.unconfirmed_events

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from math import isfinite
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -15,7 +15,6 @@ from fogactors.embedded.broker.channel import StoredMessage
 from fogactors.embedded.journal import DEFAULT_PRIORITY, Journal, SavedMessage
 from fogactors.wire.topology import Binding, Exchange, Queue, Topology
 
-T = TypeVar("T")
 Part = Exchange | Queue | Binding
 
 _KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding: "binding"}
@@ -121,7 +120,7 @@ class QueueLog:
         """Return the topology that clients declared before the restart."""
         saved = self.journal.entries
 
-        def read(kind: type[T]) -> tuple[T, ...]:
+        def read[T](kind: type[T]) -> tuple[T, ...]:
             return tuple(msgspec.json.decode(value, type=kind) for _, value in saved.pop(_KINDS[kind], {}).values())
 
         return Topology(read(Exchange), read(Queue), read(Binding))

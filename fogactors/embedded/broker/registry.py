@@ -7,13 +7,11 @@ queues keep their messages between connections. `memory://` and `memory://shop` 
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop, get_running_loop
-from typing import Final, TypeVar
+from typing import Final
 
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.wire.topology import Topology, fog_topology
 from fogactors.wire.url import MEMORY
-
-T = TypeVar("T")
 
 _brokers: Final[dict[AbstractEventLoop, dict[str, MemoryBroker]]] = {}
 
@@ -44,7 +42,7 @@ def register_broker(broker: MemoryBroker) -> str:
     return url
 
 
-def per_loop(registry: dict[AbstractEventLoop, dict[str, T]]) -> dict[str, T]:
+def per_loop[T](registry: dict[AbstractEventLoop, dict[str, T]]) -> dict[str, T]:
     """Return the running event loop's entries in `registry`, and discard the entries of closed loops.
 
     Weak keys would never be released, because the entries refer to their loop.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from msgspec.structs import replace
 
@@ -22,7 +22,6 @@ from fogactors.util.clock import loop_time
 CONSUMER_PRIORITY: Final = 100
 """The priority of a shovel's consumer. A high priority lets it receive messages before any worker does."""
 
-T = TypeVar("T")
 Batch = Sequence[MemoryDelivery]
 Errors = Sequence[FogError | None]
 """The error for each item in a batch, or `None` for an item that succeeded."""
@@ -115,7 +114,7 @@ async def move(batch: Batch, send: Callable[[Batch], Awaitable[Errors]]) -> list
                 delivery.settle(Settlement.ACK)
 
 
-async def attempt_all(function: Callable[[T], Awaitable[object]], items: Iterable[T]) -> Errors:
+async def attempt_all[T](function: Callable[[T], Awaitable[object]], items: Iterable[T]) -> Errors:
     """Call a function on all items concurrently, starting the calls in order, and return the error of each call."""
     results = await asyncio.gather(*map(function, items), return_exceptions=True)
     for result in results:

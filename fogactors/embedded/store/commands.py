@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from msgspec import msgpack
 
@@ -22,7 +22,6 @@ from fogactors.embedded.store.data import Collection, Database, Kind, ReplyError
 
 Effect = Literal["reads", "writes", "allocates"]
 """How a command affects the data. When the store is full, it rejects only the commands that allocate memory."""
-F = TypeVar("F", bound=Callable[..., Any])
 
 COMMANDS: Final[dict[bytes, tuple[Callable[..., Any], Effect]]] = {}
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
@@ -30,7 +29,7 @@ _MAX_ID: Final = 2**64 - 1
 _HSCAN_BATCH: Final = 1000
 
 
-def _command(effect: Effect) -> Callable[[F], F]:
+def _command[F: Callable[..., Any]](effect: Effect) -> Callable[[F], F]:
     def register(function: F) -> F:
         COMMANDS[function.__name__.rstrip("_").upper().encode()] = function, effect
         return function

@@ -31,7 +31,7 @@ return compile, load
 """
 _bytecode: Final[dict[str, bytes]] = {}
 """The compiled scripts, by source. All runtimes share them, because a test suite creates a store for every test."""
-_JSON_NULL: Final = object()
+_JSON_NULL = sentinel("_JSON_NULL")
 _parse_json: Final = json.JSONDecoder(parse_int=float).decode
 """A JSON parser that matches cjson: every number is a float, and out-of-range numbers become infinite."""
 

@@ -154,7 +154,7 @@ class StoreServerProtocol(asyncio.Protocol):
     def _handle(self, body: bytearray) -> None:
         try:
             request = decode_request(body)
-        except (DecodeError, UnicodeError, RecursionError):
+        except DecodeError, UnicodeError, RecursionError:
             self._transport.abort()
             return
         if request.channels is not None:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from numbers import Real
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from msgspec import Raw, json
 
@@ -25,9 +25,6 @@ if TYPE_CHECKING:
     from fogactors.features.actors.define import ActorType, Method
     from fogactors.tasks.task import Work
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Ts = TypeVarTuple("Ts")
 
 MIN_PERIOD_S: Final = 0.01
 
@@ -101,7 +98,7 @@ class TurnContext:
         return NamedTimer(self._kind, name, replaces=replace, is_named=True)
 
     @overload
-    async def submit(
+    async def submit[R, *Ts](
         self,
         work: Work[R],
         on_result: Callable[[R, *Ts], Awaitable[Any]],
@@ -109,7 +106,7 @@ class TurnContext:
         *args: *Ts,
     ) -> str: ...
     @overload
-    async def submit(
+    async def submit[R, *Ts](
         self,
         work: Work[Work[R]],
         on_result: Callable[[R, *Ts], Awaitable[Any]],
@@ -202,7 +199,7 @@ class NamedTimer:
         timer = turn.timer(self._name)
         return None if timer is None else turn.clock.to_time(timer.due_ms)
 
-    def after(
+    def after[**P](
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Run one of the actor's methods after a delay.
@@ -215,7 +212,9 @@ class NamedTimer:
         """
         self._set(method, args, kwargs, self._checked_ms(to_seconds(seconds), 0))
 
-    def at(self, time: datetime, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def at[**P](
+        self, time: datetime, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Run one of the actor's methods at the given time, or as soon as possible if that time has passed.
 
         Args:
@@ -232,7 +231,7 @@ class NamedTimer:
         self._checked_ms((due_ms - now_ms) / 1000, 0)
         self._set(method, args, kwargs, 0, due_ms=due_ms)
 
-    def every(
+    def every[**P](
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Run one of the actor's methods periodically, starting one period from now.

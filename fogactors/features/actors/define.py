@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import Field, dataclass, replace
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Protocol, Self
 
 import msgspec
 from msgspec import Raw, Struct, StructMeta
@@ -39,9 +39,6 @@ if TYPE_CHECKING:
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.tasks.task import Work
 
-A = TypeVar("A", bound="Durable")
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _NAME: Final = re.compile(r"\w[\w.-]{0,99}")
 _types: Final[dict[type[Durable], ActorType]] = {}
@@ -131,7 +128,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         """The context of the running turn. Reading it outside a turn raises `UsageError`."""
         return _context(self, "ctx")
 
-    def after(
+    def after[**P](
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Run one of this actor's methods after a delay. This replaces the timer that has the method's name.
@@ -151,7 +148,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         """
         _context(self, "after").timer(method).after(seconds, method, *args, **kwargs)
 
-    def every(
+    def every[**P](
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Run one of this actor's methods periodically. This replaces the timer that has the method's name.
@@ -428,7 +425,7 @@ def _attribute_error(ref: object, name: str, kind: ActorType | None) -> Attribut
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class ActorRef(Generic[A]):
+class ActorRef[A: "Durable"]:
     """A reference to a durable actor, as returned by `Durable.ref`.
 
     Creating a reference needs no connection. To pass one in a message, pass its key instead.
@@ -488,7 +485,7 @@ class ActorRef(Generic[A]):
         return BlockingActorRef(self, self._type.run_blocking)
 
     @must_await("ref.blocking.tell(...)")
-    async def tell(
+    async def tell[**P](
         self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Send a message, and wait until it is stored, but not until it is handled.
@@ -518,7 +515,9 @@ class ActorRef(Generic[A]):
 
     @must_await("ref.blocking.ask(...)")
     @step_decoder(lambda self, stored, call: self._type.method(call.args[0]).decode_result(stored))
-    async def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def ask[**P, R](
+        self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Send a message, and return the method's result once its turn has committed.
 
         If the method is a `query`, it runs on the last committed state instead, without waiting for earlier messages.
@@ -552,7 +551,7 @@ class ActorRef(Generic[A]):
         reply = await client.ask(message)
         return target.decode_reply(reply)
 
-    async def wait_until(
+    async def wait_until[R, **P](
         self,
         condition: Callable[[R], object],
         method: Callable[Concatenate[A, P], Awaitable[R]],
@@ -636,7 +635,7 @@ def _check_may_wait(method: Method) -> None:
         )
 
 
-class BlockingActorRef(Generic[A]):
+class BlockingActorRef[A: "Durable"]:
     """The synchronous interface to a durable actor, available as `ActorRef.blocking`.
 
     The methods are thread-safe, connect on first use, and raise the same errors as those of `ActorRef`.
@@ -656,7 +655,9 @@ class BlockingActorRef(Generic[A]):
             kind = None if name.startswith("_") else self._ref._type
             raise _attribute_error(self, name, kind)
 
-    def tell(self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def tell[**P](
+        self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Send a message, and block until it is stored. See `ActorRef.tell`.
 
         Args:
@@ -667,7 +668,7 @@ class BlockingActorRef(Generic[A]):
         self._run(lambda: self._ref.tell(method, *args, **kwargs))
 
     @step_decoder(lambda self, stored, call: self._ref._type.method(call.args[0]).decode_result(stored))
-    def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def ask[**P, R](self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Send a message, and block until the actor replies. See `ActorRef.ask`.
 
         Args:
@@ -680,7 +681,7 @@ class BlockingActorRef(Generic[A]):
         """
         return self._run(lambda: self._ref.ask(method, *args, **kwargs))
 
-    def wait_until(
+    def wait_until[R, **P](
         self,
         condition: Callable[[R], object],
         method: Callable[Concatenate[A, P], Awaitable[R]],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Raw, json
 
@@ -20,12 +20,11 @@ from fogactors.wire.messages import ActorMessage
 if TYPE_CHECKING:
     from fogactors.features.actors.define import ActorType, Durable, Method
 
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 QUERY: Final = "_fogactors_query"
 
 
-def query(method: F) -> F:
+def query[F: Callable[..., Awaitable[Any]]](method: F) -> F:
     """Mark a durable actor's method as a query, which only reads the state.
 
     `ActorRef.ask` runs a query in the caller's process, on the last committed state. The query bypasses the

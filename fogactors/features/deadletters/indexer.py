@@ -17,7 +17,7 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec import Struct
@@ -44,8 +44,6 @@ The value is low because a single record can be 1-2 MB.
 """
 SWEEP_TIMEOUT_S: Final = 10.0
 CLOSE_TIMEOUT_S: Final = 3.0
-
-T = TypeVar("T")
 
 
 class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
@@ -425,7 +423,7 @@ class DLQIndexer(Actor[IndexerMessage]):
 
     # -- the store and events
 
-    async def _call_store(self, call: Awaitable[T]) -> T:
+    async def _call_store[T](self, call: Awaitable[T]) -> T:
         """Run an index operation with a timeout. Raises `StoreError`."""
         result = await within(self._timings.index_timeout_s, call)
         if self._lookahead is None:  # A full index still accepts reads and updates.

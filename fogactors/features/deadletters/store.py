@@ -219,7 +219,7 @@ def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes |
     try:
         entry = decode(body, DeadLetterEntry)
         entry.offset = int(float(offset))
-    except (WireError, ValueError, OverflowError):
+    except WireError, ValueError, OverflowError:
         return None
 
     if update_body is None:

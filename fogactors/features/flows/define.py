@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, cast, overload, runtime_checkable
+from typing import Any, Final, Literal, NamedTuple, Protocol, cast, overload, runtime_checkable
 
 from fogactors.errors import FlowDefinitionError
 from fogactors.features.flows.handle import FlowClient, FlowHandle, empty_flow_id
@@ -20,13 +20,11 @@ from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work, call_advi
 from fogactors.tasks.unawaited import must_await
 from fogactors.wire.calls import from_json, to_json
 
-R = TypeVar("R")
-
 MAX_DEPTH: Final = 100
 """The maximum nesting depth of `gather` and `on_error`. It is limited because flows are traversed recursively."""
 
 
-class Flow(Work[R]):
+class Flow[R](Work[R]):
     """A group of tasks that run in sequence or in parallel. Create one with `chain` or `gather`.
 
     Nothing runs until the flow is submitted::
@@ -126,10 +124,10 @@ class Flow(Work[R]):
         return FlowHandle(flow_id, service, name=self.name, returns=plan.returns)
 
 
-Step: TypeAlias = TaskDef[..., R] | TaskCall[R] | PartialCall[R] | Flow[R]
+type Step[R] = TaskDef[..., R] | TaskCall[R] | PartialCall[R] | Flow[R]
 
 
-class _Chain(Flow[R]):
+class _Chain[R](Flow[R]):
     def __init__(self, kind: str, steps: tuple[object, ...]) -> None:
         super().__init__(kind, steps)
         self.steps: list[object] = []
@@ -141,7 +139,7 @@ class _Chain(Flow[R]):
                 self.steps.append(step)
 
 
-class _Gather(Flow[R]):
+class _Gather[R](Flow[R]):
     """The parallel part of a `gather` flow, excluding its `into` step.
 
     `known` holds the members that can be read without consuming a generator.
@@ -176,7 +174,7 @@ class _Gather(Flow[R]):
         return itertools.chain(self.known, self._rest)
 
 
-class _Guarded(Flow[R]):
+class _Guarded[R](Flow[R]):
     """A flow with an error handler."""
 
     def __init__(self, flow: Flow[R], handler: TaskCall[Any] | PartialCall[Any]) -> None:
@@ -199,7 +197,7 @@ class Outlined(Flow[Any]):
 class _FlowService(FlowClient, Protocol):
     """The interface that flows require from a service, in addition to the one that its tasks require."""
 
-    async def submit_flow(self, flow: Flow[R], /) -> FlowHandle[R]: ...
+    async def submit_flow[R](self, flow: Flow[R], /) -> FlowHandle[R]: ...
 
 
 def _service_of(task: TaskDef[..., Any]) -> _FlowService:
@@ -225,7 +223,7 @@ def _recording(members: Iterator[object], record: list[object]) -> Iterator[obje
         yield member
 
 
-def empty_handle(flow: Flow[R]) -> FlowHandle[R]:
+def empty_handle[R](flow: Flow[R]) -> FlowHandle[R]:
     """Return the handle of a flow that has nothing to run."""
     return flow.restore_handle(empty_flow_id(to_json(empty_result(flow))), None)
 
@@ -243,7 +241,7 @@ def empty_result(flow: object) -> object:
     return empty_result(cast("_Guarded[Any]", part).flow)
 
 
-def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
+def chain[R](*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
     """Create a flow that runs its steps in sequence.
 
     Each step starts after the previous step succeeds, and can receive that step's result::
@@ -268,11 +266,13 @@ def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
 
 
 @overload
-def gather(members: Iterable[Step[Any]], *, into: Step[R], errors: Literal["raise", "return"] = "raise") -> Flow[R]: ...
+def gather[R](
+    members: Iterable[Step[Any]], *, into: Step[R], errors: Literal["raise", "return"] = "raise"
+) -> Flow[R]: ...
 @overload
-def gather(members: Iterable[Step[R]], *, errors: Literal["raise"] = "raise") -> Flow[list[R]]: ...
+def gather[R](members: Iterable[Step[R]], *, errors: Literal["raise"] = "raise") -> Flow[list[R]]: ...
 @overload
-def gather(members: Iterable[Step[R]], *, errors: Literal["return"]) -> Flow[list[Outcome[R]]]: ...
+def gather[R](members: Iterable[Step[R]], *, errors: Literal["return"]) -> Flow[list[Outcome[R]]]: ...
 def gather(members: object, *extra: object, into: Step[Any] | None = None, errors: str = "raise") -> Flow[Any]:
     """Create a flow that runs its members in parallel and collects their results.
 

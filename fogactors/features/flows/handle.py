@@ -6,7 +6,7 @@ import re
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from msgspec import Raw
 
@@ -19,8 +19,6 @@ from fogactors.tasks.unawaited import must_await
 from fogactors.util.clock import utc_now
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskResult
-
-R = TypeVar("R")
 
 
 class FlowQueries(Protocol):
@@ -79,7 +77,7 @@ class _EmptyFlow:
         return False
 
 
-class FlowHandle(Handle[R]):
+class FlowHandle[R](Handle[R]):
     """A reference to a submitted flow.
 
     This is a `Handle` whose `result`, `status` and `cancel` methods apply to the whole flow. `Flow.submit` returns

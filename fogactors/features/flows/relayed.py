@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
@@ -18,8 +18,6 @@ from fogactors.util.clock import utc_now
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.messages import Headers
 from fogactors.wire.operations import FlowRequest
-
-R = TypeVar("R")
 
 
 class FlowOutline(Struct, frozen=True):
@@ -37,7 +35,7 @@ class FlowOutline(Struct, frozen=True):
             return create(Outlined(self.name, self.nodes), self.id)
 
 
-class RelayedSubmission(Generic[R]):
+class RelayedSubmission[R]:
     """A `FlowSubmission` that passes the whole flow to the function `send`."""
 
     def __init__(self, flow: Flow[R], id_: str, send: Callable[[FlowOutline], Awaitable[None]]) -> None:

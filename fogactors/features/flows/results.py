@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
 
 from msgspec import Raw, Struct
 
@@ -19,7 +19,6 @@ from fogactors.wire.messages import ErrorInfo, TaskResult, TaskState
 if TYPE_CHECKING:
     from fogactors.tasks.payloads.client import Payloads
 
-T = TypeVar("T")
 
 ReadPage = Callable[[int, int], Awaitable[ResultPage | None]]
 """A function that reads one page of a flow's results. It is `FlowStore.results` with the flow ID already bound."""
@@ -31,7 +30,7 @@ The function is passed in a context variable, because task arguments must be JSO
 """
 
 
-class Outcome(Struct, Generic[T], frozen=True):
+class Outcome[T](Struct, frozen=True):
     """The outcome of one task in a `gather` flow that uses `errors="return"`.
 
     Check `error` to find out whether the member failed, because a successful member may also return `None`.
@@ -66,7 +65,7 @@ class FlowFailure(Struct, frozen=True, kw_only=True):
     error: ErrorInfo
 
 
-class Results(Struct, Generic[T], frozen=True):
+class Results[T](Struct, frozen=True):
     """An asynchronous iterable that loads the results of a `gather` one page at a time.
 
     Annotate a parameter of an `async` task with `Results` instead of `list` to avoid loading all results into memory::

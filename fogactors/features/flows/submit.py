@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 import anyio
 from msgspec import Raw
@@ -36,7 +36,6 @@ from fogactors.wire.messages import TaskMessage
 if TYPE_CHECKING:
     from fogactors.tasks.client.submitter import Submitter, SubmitterComponents
 
-R = TypeVar("R")
 
 ABORT_S: Final = 3.0
 RENEWALS_PER_LEASE: Final = 4
@@ -68,7 +67,7 @@ class FlowSubmitter:
         mark = await self._components.store.loss.mark()
         return marked_flow_id(unique_id, mark)
 
-    def submission(self, flow: Flow[R], flow_id: str) -> Submission[R]:
+    def submission[R](self, flow: Flow[R], flow_id: str) -> Submission[R]:
         """Prepare a flow for submission, without storing it or publishing anything."""
         return Submission(flow, flow_id, self._components, self.advancer)
 
@@ -82,7 +81,7 @@ class FlowSubmitter:
         return await self.advancer.resume(flow_id)
 
 
-class FlowSubmission(Protocol[R]):
+class FlowSubmission[R](Protocol):
     """A flow submission that is in progress. `Submission` documents the methods.
 
     Either call `run`, or enter `hooks`, call `add` for each batch that `batches` yields, and call `abort` if an error
@@ -99,7 +98,7 @@ class FlowSubmission(Protocol[R]):
     def handle(self, service: FlowClient) -> FlowHandle[R]: ...
 
 
-class Submission(Generic[R]):
+class Submission[R]:
     """A `FlowSubmission` that writes the flow to the store.
 
     Args:

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from datetime import datetime
-from typing import Annotated, Any, Final, Literal, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 import anyio
 import anyio.to_thread
@@ -28,7 +28,6 @@ from fogactors.wire.calls import brief
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskState, Text
 
-T = TypeVar("T")
 Row = sqlite3.Row
 
 ROWS: Final = 50
@@ -273,7 +272,7 @@ class Index:
         self._db.interrupt()
         await anyio.to_thread.run_sync(self._db.close, limiter=self._one_thread)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         def transaction() -> T:
             with self._db:
                 return work()

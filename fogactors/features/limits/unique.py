@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.store import Claim
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 QUEUED_S: Final = 86_400.0
 """The time in seconds, in addition to `unique_s`, after which a queued unique task is presumed lost."""
 
-T = TypeVar("T")
-
 
 class UniqueKeys(IdempotencyKeys):
     """A helper that enforces the keys of unique tasks, in addition to explicit idempotency keys."""
@@ -40,7 +38,7 @@ class UniqueKeys(IdempotencyKeys):
         await super().confirm_many([task for task in tasks if task.unique_until is None])
         await self._for_unique(self._confirm_unique, tasks)
 
-    async def _for_unique(
+    async def _for_unique[T](
         self, request: Callable[[str, TaskMessage], Awaitable[T]], tasks: Iterable[TaskMessage]
     ) -> dict[str, T]:
         """Send a store request for each unique task, and return the replies by key."""

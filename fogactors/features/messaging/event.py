@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from msgspec import Raw
 
@@ -18,8 +18,6 @@ from fogactors.util.tracing import correlation_id as current_correlation
 from fogactors.wire.calls import BAD_VALUE, reason, to_json
 from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS_PREFIX
-
-T = TypeVar("T")
 
 _TYPE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _PATTERN: Final = re.compile(r"([A-Za-z0-9_-]+|\*|#)(\.([A-Za-z0-9_-]+|\*|#))*")
@@ -33,7 +31,7 @@ GROUP_LIMIT: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Event(Generic[T]):
+class Event[T]:
     """A published event, as passed to its handlers.
 
     Attributes:

@@ -20,7 +20,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, TypedDict, TypeVar
+from typing import Any, Final, TypedDict
 
 import anyio
 
@@ -52,8 +52,6 @@ from fogactors.wire.codec import encode
 from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH
 from fogactors.wire.url import MEMORY
-
-T = TypeVar("T")
 
 STORE_CHECK_S: Final = 1.0
 """The timeout in seconds for checking the store when the event bus is opened."""
@@ -247,7 +245,7 @@ class EventBus(Connected, EventBusOptions):
         message = Message(encode(event), type="event", correlation_id=event.correlation_id)
         await self.session.publish(self.exchange, event.event_type, message, mandatory=False, timeout=timeout)
 
-    async def subscribe(
+    async def subscribe[T](
         self,
         pattern: str,
         handler: Callable[[Event[T]], Any],

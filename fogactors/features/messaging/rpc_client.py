@@ -15,7 +15,7 @@ import math
 from collections.abc import Generator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, cast, overload
 
 import anyio
 from msgspec import Raw
@@ -60,8 +60,6 @@ CHECK_INTERVAL_S: Final = 5.0
 TICK_S: Final = 0.25
 MIN_TIMEOUT_S: Final = 0.001
 """The timeout of a request whose deadline has already passed when it is sent."""
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -137,8 +135,8 @@ class RPCClient(Connected):
     @overload
     async def call(self, service: str, request: Any, *, timeout: Duration = 30.0) -> Any: ...
     @overload
-    async def call(self, service: str, request: Any, *, timeout: Duration = 30.0, returns: type[T]) -> T: ...
-    async def call(
+    async def call[T](self, service: str, request: Any, *, timeout: Duration = 30.0, returns: type[T]) -> T: ...
+    async def call[T](
         self, service: str, request: Any, *, timeout: Duration = 30.0, returns: type[T] | None = None
     ) -> T | Any:
         """Call a service and return its reply.

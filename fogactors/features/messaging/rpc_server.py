@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import anyio
 from msgspec import Raw, Struct
@@ -90,7 +90,6 @@ DEADLINE_TOLERANCE_S: Final = 0.001
 
 _LATE: Final = ErrorInfo(type="TimeLimitExceeded", message="the caller's timeout expired")
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _SERVICE: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,199}", re.ASCII)
 
@@ -193,7 +192,7 @@ class RPCServer(Connected, RPCServerOptions):
         server._handler = self._handler
         return server
 
-    def register_handler(self, fn: F, *, by_name: bool = False) -> F:
+    def register_handler[F: Callable[..., Any]](self, fn: F, *, by_name: bool = False) -> F:
         """Register the function that handles requests.
 
         A handler with one parameter receives the whole request. A handler with several parameters, or with keyword-only

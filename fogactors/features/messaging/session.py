@@ -276,7 +276,7 @@ class Session:
             await self._root.ask(StartChild(spec), timeout=self.timings.supervisor_timeout_s)
         except StartFailed as failed:
             raise _first_cause(failed) from None
-        except (AskTimeout, anyio.get_cancelled_exc_class()):
+        except AskTimeout, anyio.get_cancelled_exc_class():
             await self._undo_start(spec)
             raise
         return self.ref(child.id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Raw, Struct
 
@@ -16,8 +16,6 @@ from fogactors.features.schedules.timing import describe, next_due
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.util.entropy import random_hex
-
-S = TypeVar("S", bound=Schedule | None)
 
 PAGE: Final = 1000
 """The maximum number of schedule IDs to read per store request."""
@@ -227,7 +225,9 @@ class ScheduleClient:
             await self._store.read_clock()
         return self._now()
 
-    async def update(self, schedule_id: str, change: Callable[[Schedule | None, datetime], Awaitable[S]]) -> S:
+    async def update[S: Schedule | None](
+        self, schedule_id: str, change: Callable[[Schedule | None, datetime], Awaitable[S]]
+    ) -> S:
         """Change a schedule atomically, and return it.
 
         Args:

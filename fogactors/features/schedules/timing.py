@@ -132,7 +132,7 @@ def next_due(timing: Timing, after: datetime, anchor: datetime | None = None) ->
     """Return the first of the `due_times`. Raises `ScheduleError` if there is none."""
     try:
         return next(due_times(timing, after, anchor))
-    except (StopIteration, CronSimError):
+    except StopIteration, CronSimError:
         raise ScheduleError(f"cron expression {timing.cron!r} never fires; check its day, month and weekday") from None
 
 
@@ -215,7 +215,7 @@ def _zone(name: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ScheduleError(f"unknown time zone {name!r}; {_zone_hint(name)}") from None
 
 

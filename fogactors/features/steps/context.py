@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptContext
@@ -12,9 +12,6 @@ from fogactors.tasks.unawaited import must_await
 
 if TYPE_CHECKING:
     from fogactors.features.steps.step import Step
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Context(AttemptContext):
@@ -46,10 +43,12 @@ class Context(AttemptContext):
     __slots__ = ()
 
     @overload
-    async def step(self, name: str, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def step[**P, R](
+        self, name: str, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
 
     @overload
-    async def step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def step[**P, R](self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
     @must_await("ctx.blocking_step(...)")
     async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -82,7 +81,7 @@ class Context(AttemptContext):
         """
         return await self._step(name, fn, args, kwargs).run()
 
-    def blocking_step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def blocking_step[**P, R](self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a step from a synchronous task. This is the blocking equivalent of `step`.
 
         Args:

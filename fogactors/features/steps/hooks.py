@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 from msgspec import Raw
@@ -39,8 +39,6 @@ from fogactors.util.clock import loop_time
 from fogactors.util.entropy import jittered
 from fogactors.wire.ids import GENERATED
 from fogactors.wire.messages import TaskMessage
-
-T = TypeVar("T")
 
 RETRY_S: Final = 0.5
 CONCURRENT_RETRIES: Final = 16
@@ -185,7 +183,7 @@ class StepHooks(ExecutorHooks):
             for write in unfinished:
                 write.cancel()
 
-    async def _request(self, name: str, call: Callable[[], Awaitable[T]], *, has_run: bool) -> T:
+    async def _request[T](self, name: str, call: Callable[[], Awaitable[T]], *, has_run: bool) -> T:
         """Call the store for a step. The task keeps its slot while the store is slow, but not during an outage."""
         with RequestTimeout(self._store.round_trip.extend(self._timings.store_timeout_s)):
             try:
@@ -199,7 +197,7 @@ class StepHooks(ExecutorHooks):
             raise StepStoreUnavailable(f"step {name!r}: {self._waiting_steps} steps are already waiting for the store")
         return await slot.waiting(partial(self._retry, name, call))
 
-    async def _retry(self, name: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, name: str, call: Callable[[], Awaitable[T]]) -> T:
         wait_s = self._timings.step_wait_s
         reason = "no reply"
         self._waiting_steps += 1
@@ -246,7 +244,7 @@ class StepHooks(ExecutorHooks):
         with suppress(StoreError):  # If this fails, the steps expire at their original time.
             await StepStore(self._store).expire(task_id, self._executor.config.result_ttl_s)
 
-    def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
+    def from_thread[T](self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""
         # Avoid `anyio.from_thread`, which rejects calls from a thread that has exceeded its time limit. The result of
         # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
@@ -28,8 +28,6 @@ from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.util.bridge import in_event_loop
 from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 
-T = TypeVar("T")
-
 NAME_LIMIT: Final = 200
 """The maximum length of a step name, in characters."""
 
@@ -43,7 +41,7 @@ class _RelayedSteps:
     async def put(self, task_id: str, name: str, value: str) -> str:
         return from_json(await asyncio.to_thread(channel.request, PutStep(task_id, name, value)))
 
-    def from_thread(self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T:
+    def from_thread[T](self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T:
         return asyncio.run(method(*args))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import anyio
 import msgspec
@@ -41,7 +41,6 @@ from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
 if TYPE_CHECKING:
     from fogactors.features.flows.model import FlowState, StepStatus
 
-T = TypeVar("T")
 Query = Mapping[str, str]
 Values = dict[str, Any]
 View = Callable[[Monitor, Query], Awaitable[Values]]
@@ -64,7 +63,7 @@ BODY_BYTES: Final = 65_536
 """The display limit for the body of a dead letter, in bytes. Larger arguments cannot be edited in the console."""
 
 
-def parsed(query: Query, kind: type[T]) -> T:
+def parsed[T](query: Query, kind: type[T]) -> T:
     """Parse a URL query into a filter. Raises `ConfigError`."""
     try:
         return msgspec.convert({key: value for key, value in query.items() if value}, kind, strict=False)

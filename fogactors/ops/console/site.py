@@ -240,7 +240,7 @@ class ConsoleApp:
                 try:
                     page_values = await view(self._monitor, request.query_params)
                     values = self._values(request, page_values)
-                except (FogError, HTTPException):
+                except FogError, HTTPException:
                     return  # The browser marks the page as out of date and reconnects.
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
                 # Scale the delay so that the console spends at most 20% of its time on an expensive search.
@@ -355,7 +355,7 @@ async def _form(request: Request, max_bytes: int = FORM_BYTES) -> QueryParams:
                 if len(body) > max_bytes:
                     raise HTTPException(413, f"the form is larger than {max_bytes} bytes")
         return QueryParams(parse_qsl(body.decode(), max_num_fields=MAX_FORM_FIELDS))
-    except (TimeoutError, ClientDisconnect, ValueError):
+    except TimeoutError, ClientDisconnect, ValueError:
         raise HTTPException(400, "cannot read the form; submit it again") from None
 
 

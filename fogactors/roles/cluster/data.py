@@ -174,5 +174,5 @@ def _read(path: Path) -> str:
     """Return the contents of a file, or an empty string if it cannot be read."""
     try:
         return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""

@@ -100,7 +100,7 @@ async def _resolve(host: str, port: int, timeout: float) -> list[str]:
         with anyio.fail_after(timeout):
             # Abandon the thread on timeout, because a DNS lookup cannot be canceled.
             found = await run_abandonable(partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
-    except (OSError, TimeoutError, UnicodeError):
+    except OSError, TimeoutError, UnicodeError:
         return []
     return [str(address[0]) for *_, address in found]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 import msgspec
@@ -23,7 +23,6 @@ from fogactors.util.text import listed
 if TYPE_CHECKING:
     from fogactors.bus.management import Management
 
-T = TypeVar("T")
 
 API_TIMEOUT_S: Final = 5.0
 API_START_S: Final = 10.0
@@ -120,7 +119,7 @@ class NodeQueries:
         queues = await self._request(node, lambda api: api.members(), _Queue, vhost) or []
         return {queue.name: queue.members for queue in queues if queue.members}
 
-    async def _request(
+    async def _request[T](
         self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T], vhost: str = "/"
     ) -> list[T] | None:
         """Request a list from a node's management API. Return `None` if the request fails."""

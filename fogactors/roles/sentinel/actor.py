@@ -350,7 +350,7 @@ class NodeSentinel(SentinelActor):
                 master = await store.holder(CLUSTER_MASTER)
                 recovering = await store.holder(CLUSTER_RECOVERING)
                 return plan.StoreView(master=master, recovering=recovering)
-        except (StoreError, TimeoutError):
+        except StoreError, TimeoutError:
             state.master = None
             return None
 

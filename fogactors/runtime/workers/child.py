@@ -101,7 +101,7 @@ class ParentLink:
             self._liveness = Liveness(liveness_file)
             os.close(liveness_file)
             assignment = cast("Assignment", _receive(connection))
-        except (OSError, ValueError, EOFError):
+        except OSError, ValueError, EOFError:
             raise SystemExit from None  # The parent has exited, or has no work for this process.
         self.assignment = assignment
 

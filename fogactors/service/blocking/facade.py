@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import fields
 from functools import update_wrapper
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Self, cast
 from weakref import WeakSet
 
 import anyio
@@ -32,25 +32,24 @@ LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
 """How often, in seconds, a blocking call runs pending signal handlers and checks whether the main thread has exited."""
 
-A = TypeVar("A")
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("fogactors.blocking")
 _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors blocking facade", default=None)
 
 
-def options_of(kind: type[T], instance: T) -> dict[str, Any]:
+def options_of[T](kind: type[T], instance: T) -> dict[str, Any]:
     """Return the fields of `instance` as keyword arguments, including only those that the dataclass `kind` defines."""
     return {field.name: getattr(instance, field.name) for field in fields(cast("Any", kind))}
 
 
-def like(method: Callable[Concatenate[Any, P], Any]) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
+def like[**P, T](
+    method: Callable[Concatenate[Any, P], Any],
+) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
     """Return a decorator that copies an asynchronous method's signature and docstring to a blocking method."""
     return lambda blocking: update_wrapper(blocking, method)
 
 
-class _OpenContext(Generic[A]):
+class _OpenContext[A]:
     """A wrapper that keeps an async context manager open in a dedicated task.
 
     This ensures that the context manager is entered and exited by the same task.
@@ -127,7 +126,7 @@ class _OpenContext(Generic[A]):
             self._opened.set_exception(self.error)
 
 
-class Facade(Generic[A]):
+class Facade[A]:
     """A blocking wrapper for an asynchronous object of type `A`.
 
     Unless documented otherwise, methods can be called from any thread, including from handlers. The wrapper connects on
@@ -259,7 +258,7 @@ class Facade(Generic[A]):
     def _connection_lost(self, held: _OpenContext[A]) -> BusUnavailable:
         return BusUnavailable(f"{self!r} has permanently lost its connection: {held.error}; call connect() again")
 
-    def run_in_loop(self, function: Callable[[A], Awaitable[T]]) -> T:
+    def run_in_loop[T](self, function: Callable[[A], Awaitable[T]]) -> T:
         """Run an asynchronous function in the background event loop, and block until it returns.
 
         Args:
@@ -281,7 +280,7 @@ class Facade(Generic[A]):
             raise
 
 
-class ServingFacade(Facade[A]):
+class ServingFacade[A](Facade[A]):
     """A blocking wrapper that can also handle messages until it is stopped.
 
     `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal terminates the process
@@ -341,7 +340,7 @@ class ServingFacade(Facade[A]):
                 finally:
                     if held.error is None:
                         held.loop.call(stop, held.inner)
-            except (FogError, RuntimeError):
+            except FogError, RuntimeError:
                 if not self._was_disconnected(held):  # Ignore the error if another thread called `disconnect()`.
                     raise
             finally:

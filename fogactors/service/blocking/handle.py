@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, Self, overload
 
 from fogactors.service.blocking.loop import check_thread
 from fogactors.tasks.client import handle as tasks
@@ -19,17 +19,14 @@ if TYPE_CHECKING:
     from fogactors.features.flows.model import StepStatus
     from fogactors.tasks.task import Work
 
-R = TypeVar("R", covariant=True)
-T = TypeVar("T")
-
 
 class RunOnClient(Protocol):
     """A function that passes a handle's client to an asynchronous function, and blocks until that function returns."""
 
-    def __call__(self, function: Callable[[Any], Awaitable[T]]) -> T: ...
+    def __call__[T](self, function: Callable[[Any], Awaitable[T]]) -> T: ...
 
 
-class BlockingHandle(str, Generic[R]):
+class BlockingHandle[R](str):
     """A synchronous handle for a submitted task.
 
     The handle is a `str` subclass whose value is the task ID. Its methods behave like those of `fogactors.Handle` and
@@ -67,11 +64,11 @@ class BlockingHandle(str, Generic[R]):
         return self._handle.id
 
     @overload
-    def result(self: BlockingHandle[Work[T]], timeout: Duration) -> T: ...
+    def result[T](self: BlockingHandle[Work[T]], timeout: Duration) -> T: ...
     @overload
     def result(self, timeout: Duration) -> R: ...
     @overload
-    def result(self, timeout: Duration, *, returns: type[T]) -> T: ...
+    def result[T](self, timeout: Duration, *, returns: type[T]) -> T: ...
     def result(self, timeout: Duration, *, returns: Any = None) -> Any:
         """Wait for the task to finish, and return its result.
 
@@ -138,11 +135,11 @@ class BlockingHandle(str, Generic[R]):
     def _prefetch(self, handles: list[tasks.Handle[Any]]) -> int:
         return self._run(lambda service: prefetch(service.read_many, handles))
 
-    def _ask(self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
+    def _ask[T](self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
         return self._run(lambda submitter: function(self._handle.of(submitter)))
 
 
-class BlockingFlowHandle(BlockingHandle[R]):
+class BlockingFlowHandle[R](BlockingHandle[R]):
     """A synchronous handle for a submitted flow. Its methods behave like those of `fogactors.FlowHandle`."""
 
     _flow: FlowHandle[R]

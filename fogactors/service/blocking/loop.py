@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 
@@ -40,7 +40,6 @@ PAUSE_S: Final = 10.0
 An outbox connects in the background, and the imports of a first connection can take seconds on a busy machine.
 """
 
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("fogactors.blocking")
 
@@ -75,7 +74,7 @@ class LoopThread:
         """Keep the loop running during the `with` block. Use this to wait for a call that `start` returned."""
         yield
 
-    def start(self, function: Callable[..., Awaitable[T]], *args: Any, lends_thread: bool = False) -> LoopCall[T]:
+    def start[T](self, function: Callable[..., Awaitable[T]], *args: Any, lends_thread: bool = False) -> LoopCall[T]:
         """Start running a function in the loop. The call is cancelled if the loop stops.
 
         Raises:
@@ -92,7 +91,7 @@ class LoopThread:
             call.future.cancel()
         return call
 
-    def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def call[T](self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run a function in the loop and return its result. The function must enforce its own timeout."""
         call = self.start(function, *args, lends_thread=bool(installed))
         with self.running():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from fogactors.errors import FogError, UsageError
 from fogactors.features.flows.handle import FlowHandle
@@ -35,10 +35,6 @@ if TYPE_CHECKING:
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.service import Service
-
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class BlockingService(Facade["Service"]):
@@ -78,7 +74,7 @@ class BlockingService(Facade["Service"]):
         if self._service.internals.connection.pinned_loop is None or self.is_connected:
             super().connect()
 
-    def run_in_loop(self, function: Callable[[Service], Awaitable[R]]) -> R:
+    def run_in_loop[R](self, function: Callable[[Service], Awaitable[R]]) -> R:
         """Run an asynchronous function in the event loop that holds the service's connection.
 
         Args:
@@ -94,13 +90,13 @@ class BlockingService(Facade["Service"]):
         call = LoopCall(loop, function, self._service, lends_thread=bool(installed))
         return call.result(start_timeout=self._service.internals.connection.start_timeout_s)
 
-    def _run_on_client(self, function: Callable[[ServiceInternals], Awaitable[R]]) -> R:
+    def _run_on_client[R](self, function: Callable[[ServiceInternals], Awaitable[R]]) -> R:
         return self.run_in_loop(lambda service: function(service.internals))
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
 
-    def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
+    def _wrap[R](self, handle: Handle[R]) -> BlockingHandle[R]:
         if isinstance(handle, FlowHandle):
             return BlockingFlowHandle(self._run_on_client, handle)
         wrapped = BlockingHandle(self._run_on_client, handle)
@@ -108,13 +104,13 @@ class BlockingService(Facade["Service"]):
         return wrapped
 
     @overload
-    def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
+    def submit[R](self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
     @overload
-    def submit(self, task: TaskCall[R], /) -> BlockingHandle[R]: ...
+    def submit[R](self, task: TaskCall[R], /) -> BlockingHandle[R]: ...
     @overload
-    def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]: ...
+    def submit[**P, R](self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]: ...
     @step_decoder(_restore_handle)
-    def submit(
+    def submit[**P, R](
         self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
     ) -> BlockingHandle[R]:
         """Submit a task or a flow, and block until the broker confirms it. See `Service.submit`.
@@ -141,7 +137,7 @@ class BlockingService(Facade["Service"]):
         return BlockingFlowHandle(self._run_on_client, submission.handle(self._service.internals))
 
     @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
-    def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
+    def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
         """Submit several tasks, and block until the broker confirms all of them. See `Service.submit_many`.
 
         Args:
@@ -159,7 +155,9 @@ class BlockingService(Facade["Service"]):
         return {node: BlockingHandle(self._run_on_client, handle) for node, handle in handles.items()}
 
     @step_decoder(_restore_handles)
-    def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, BlockingHandle[R]]:
+    def submit_each[**P, R](
+        self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dict[str, BlockingHandle[R]]:
         """Submit a task once for each node, and wait for the broker's confirms. See `TaskDef.submit_each`.
 
         Args:
@@ -173,7 +171,7 @@ class BlockingService(Facade["Service"]):
         handles = self.run_in_loop(lambda service: service.submit_each(task, *args, **kwargs))
         return {node: BlockingHandle(self._run_on_client, handle) for node, handle in handles.items()}
 
-    def results(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> list[R]:
+    def results[R](self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> list[R]:
         """Wait for many tasks, and return their values in order. See `Service.results`.
 
         Args:
@@ -186,7 +184,7 @@ class BlockingService(Facade["Service"]):
         pending = collect.to_handles(handles, self._service.handle)
         return self.run_in_loop(lambda service: service.results(pending, timeout))
 
-    def as_completed(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
+    def as_completed[R](self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
         """Yield each handle as soon as its task has finished. See `Service.as_completed`.
 
         Args:
@@ -309,7 +307,7 @@ class BlockingService(Facade["Service"]):
         return self.run_in_loop(lambda service: service.publish(event_type, data, event_id=event_id))
 
     @step_decoder(lambda self, stored, call: call.args[0].decode_result(stored))
-    def call(self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[**P, R](self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a remote function, and block until it replies. See `RemoteFunction.call` for the errors.
 
         Args:

@@ -6,24 +6,20 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast, overload
+from typing import Any, Concatenate, cast, overload
 
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.loop import can_block
 from fogactors.testing import DeadLetters, EventRecorder, Fog
 from fogactors.wire.messages import DeadLetter
 
-P = ParamSpec("P")
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 @overload
-def _blocking(
+def _blocking[**P, R](
     method: Callable[Concatenate[Any, P], Awaitable[R]], owner: Callable[[Fog], object] = ...
 ) -> Callable[Concatenate[BlockingFog, P], R]: ...
 @overload
-def _blocking(
+def _blocking[**P, R](
     method: Callable[Concatenate[Any, P], R], owner: Callable[[Fog], object] = ...
 ) -> Callable[Concatenate[BlockingFog, P], R]: ...
 def _blocking(method: Callable[..., Any], owner: Callable[[Fog], object] = lambda fog: fog) -> Callable[..., Any]:
@@ -74,9 +70,9 @@ class BlockingFog(Facade[Fog]):
         return self.run(lambda fog: fog.dead_letters[:])
 
     @overload
-    def run(self, function: Callable[[Fog], Awaitable[R]]) -> R: ...
+    def run[R](self, function: Callable[[Fog], Awaitable[R]]) -> R: ...
     @overload
-    def run(self, function: Callable[[Fog], R]) -> R: ...
+    def run[R](self, function: Callable[[Fog], R]) -> R: ...
     def run(self, function: Callable[[Fog], Any]) -> Any:
         """Call a function in the test system's event loop, because the parts of a `Fog` are not thread-safe.
 
@@ -121,7 +117,7 @@ class KitContext:
             if error is None:  # The report of an unused `fail_next` must not hide the test's error.
                 raise
 
-    def __call__(self, test: F) -> F:
+    def __call__[F: Callable[..., Any]](self, test: F) -> F:
         @wraps(test)
         async def run_async(*args: Any, **kwargs: Any) -> Any:
             async with self._start():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw
 
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from fogactors.tasks.task import TaskCall
     from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 
-R = TypeVar("R")
-
 
 class Client:
     """The operations on one service.
@@ -41,11 +39,11 @@ class Client:
 
     # -- submitting tasks
 
-    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+    async def submit[R](self, call: TaskCall[R]) -> Handle[R]:
         """Submit a task. See `Submitter.submit`."""
         raise self.rejection("submit a task")
 
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit several tasks. See `Submitter.submit_many`."""
         handles: list[Handle[R]] = []
         try:
@@ -97,7 +95,7 @@ class Client:
         """Return an unused ID for a flow."""
         raise self.rejection("submit a flow")
 
-    def flow_submission(self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
+    def flow_submission[R](self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
         """Prepare the submission of a flow, without storing or sending anything."""
         raise self.rejection("submit a flow")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Raw
 
@@ -62,7 +62,6 @@ if TYPE_CHECKING:
     from fogactors.features.flows.relayed import FlowOutline, RelayedSubmission
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 
-R = TypeVar("R")
 
 BATCH: Final = 100
 """The maximum number of calls in one request. The worker submits them concurrently."""
@@ -88,13 +87,13 @@ class ChildClient(Client):
 
     # -- submitting tasks
 
-    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+    async def submit[R](self, call: TaskCall[R]) -> Handle[R]:
         (result,) = await self._submit([call])
         if isinstance(result, Exception):
             raise result
         return result
 
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         handles: list[Handle[R]] = []
         remaining = iter(calls)
         try:
@@ -209,7 +208,7 @@ class ChildClient(Client):
     async def new_flow_id(self) -> str:
         return await self._request(ReserveFlow(), str)
 
-    def flow_submission(self, flow: Flow[R], flow_id: str) -> RelayedSubmission[R]:
+    def flow_submission[R](self, flow: Flow[R], flow_id: str) -> RelayedSubmission[R]:
         from fogactors.features.flows.relayed import RelayedSubmission
 
         return RelayedSubmission(flow, flow_id, self._send_flow)

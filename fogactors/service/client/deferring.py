@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw
 
@@ -19,8 +19,6 @@ from fogactors.wire.messages import TaskMessage
 if TYPE_CHECKING:
     from fogactors.edge.client import UplinkStatus
     from fogactors.service.client.direct import DirectClient
-
-R = TypeVar("R")
 
 
 class DeferringClient(Client, ABC):
@@ -41,7 +39,7 @@ class DeferringClient(Client, ABC):
     async def _save_flow(self, outline: FlowOutline) -> None:
         """Save a flow and its payloads for `DirectClient.publish_flow`."""
 
-    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+    async def submit[R](self, call: TaskCall[R]) -> Handle[R]:
         task = self._direct.submitter.validate(call)
         await self._submit_task(task)
         return Handle(task.id, call.task, self, name=task.name)
@@ -62,7 +60,7 @@ class DeferringClient(Client, ABC):
     async def new_flow_id(self) -> str:
         return self._direct.submitter.new_id() + FLOW
 
-    def flow_submission(self, flow: Flow[R], flow_id: str) -> RelayedSubmission[R]:
+    def flow_submission[R](self, flow: Flow[R], flow_id: str) -> RelayedSubmission[R]:
         return RelayedSubmission(flow, flow_id, self._submit_flow)
 
     async def _submit_flow(self, outline: FlowOutline) -> None:

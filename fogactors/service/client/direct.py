@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import anyio
 from msgspec import Raw
@@ -56,9 +56,6 @@ if TYPE_CHECKING:
     from fogactors.tasks.task import TaskCall
     from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 
-C = TypeVar("C", bound=Connected)
-R = TypeVar("R")
-
 
 @dataclass
 class DirectClient(Client):
@@ -98,10 +95,10 @@ class DirectClient(Client):
 
     # -- tasks
 
-    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+    async def submit[R](self, call: TaskCall[R]) -> Handle[R]:
         return await self.submitter.submit(call)
 
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         return await self.submitter.submit_many(calls)
 
     async def submit_raw(self, name: str, args: Raw, **options: Any) -> str:
@@ -139,7 +136,7 @@ class DirectClient(Client):
     async def new_flow_id(self) -> str:
         return await self._flows.new_id()
 
-    def flow_submission(self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
+    def flow_submission[R](self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
         return self._flows.submission(flow, flow_id)
 
     async def flow_state(self, flow_id: str) -> FlowState | None:
@@ -182,7 +179,7 @@ class DirectClient(Client):
     def _create_rpc_client(self) -> messaging.RPCClient:
         return messaging.RPCClient(self.session)
 
-    async def _open(self, client: C) -> C:
+    async def _open[C: Connected](self, client: C) -> C:
         with anyio.move_on_after(CONNECT_TIMEOUT_S):
             await self.session.bus.wait_open()
         return await self.stack.enter_async_context(client)
@@ -203,14 +200,14 @@ class DirectClient(Client):
             await self.payloads.release(message_holder(message).name)
         return reply
 
-    async def _send_with_files(self, send: Callable[[ActorMessage], Awaitable[R]], message: ActorMessage) -> R:
+    async def _send_with_files[R](self, send: Callable[[ActorMessage], Awaitable[R]], message: ActorMessage) -> R:
         if not has_references(message.args):
             return await send(message)
         holder = message_holder(message)
         await self.payloads.store_references(message.args, holder)
         try:
             return await send(message)
-        except (MailboxFull, MessageTooLarge, QueueFull):  # After any other error, the message may still be handled.
+        except MailboxFull, MessageTooLarge, QueueFull:  # After any other error, the message may still be handled.
             await self.payloads.release(holder.name)
             raise
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import anyio
 from msgspec import Raw, json
@@ -36,10 +36,8 @@ if TYPE_CHECKING:
     from fogactors.tasks.task import TaskCall
     from fogactors.wire.messages import ActorMessage, EventMessage, TaskMessage
 
-R = TypeVar("R")
 
-
-def use_offloadable(
+def use_offloadable[R](
     service: ServiceInternals, held: HeldTask, operation: Callable[[Client], Awaitable[R]]
 ) -> Awaitable[R]:
     """Run an operation on `service` for a running task that is offloadable or has been offloaded."""
@@ -75,10 +73,10 @@ class OffloadableClient(Client):
     def rejection(self, action: str) -> UsageError:
         return offload_rejection(self._task, action)
 
-    async def submit(self, call: TaskCall[R]) -> Handle[R]:
+    async def submit[R](self, call: TaskCall[R]) -> Handle[R]:
         return await self._direct.submit(call)
 
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         return await self._direct.submit_many(calls)
 
     async def submit_raw(self, name: str, args: Raw, **options: Any) -> str:
@@ -90,7 +88,7 @@ class OffloadableClient(Client):
     async def new_flow_id(self) -> str:
         return await self._direct.new_flow_id()
 
-    def flow_submission(self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
+    def flow_submission[R](self, flow: Flow[R], flow_id: str) -> FlowSubmission[R]:
         return self._direct.flow_submission(flow, flow_id)
 
     async def publish(self, event: EventMessage) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Raw, json
 
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from fogactors.features.history.search import TaskSummary
     from fogactors.features.schedules.manage import ScheduleClient
 
-R = TypeVar("R")
-
 
 class SiteClient(DirectClient):
     """A client that is connected to the site's broker and store. It needs a `SiteSubmitter` and a `SiteSender`."""
@@ -43,7 +41,7 @@ class SiteClient(DirectClient):
     async def new_flow_id(self) -> str:
         return self.submitter.new_id() + FLOW
 
-    def flow_submission(self, flow: Flow[R], flow_id: str) -> RelayedSubmission[R]:
+    def flow_submission[R](self, flow: Flow[R], flow_id: str) -> RelayedSubmission[R]:
         return RelayedSubmission(flow, flow_id, self._forward_flow)
 
     async def _forward_flow(self, outline: FlowOutline) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import json
 
@@ -35,8 +35,6 @@ from fogactors.util.forks import current_process
 from fogactors.util.tracing import correlated
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.ids import is_generated
-
-T = TypeVar("T")
 
 BATCH: Final = 100
 """The maximum number of rows that are published concurrently."""
@@ -200,7 +198,7 @@ class OutboxPublisher:
         timings = self._connection.timings
         return min(timings.outbox_sweep_s * row.attempts**2, timings.outbox_lease_s)
 
-    async def _query(self, function: Callable[[Queries], T]) -> T:
+    async def _query[T](self, function: Callable[[Queries], T]) -> T:
         async with asyncio.timeout(QUERY_S):
             return await self._run_queries(function)
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
 from fogactors.features.flows.relayed import FlowOutline
 from fogactors.wire.messages import TaskMessage
-
-T = TypeVar("T")
 
 TABLE_NAME: Final = "fogactors_outbox"
 
@@ -76,4 +74,4 @@ class Queries(Protocol):
 class RunQueries(Protocol):
     """A function that runs queries on a separate database connection and commits them, without blocking the loop."""
 
-    async def __call__(self, function: Callable[[Queries], T], /) -> T: ...
+    async def __call__[T](self, function: Callable[[Queries], T], /) -> T: ...

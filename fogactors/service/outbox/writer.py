@@ -10,7 +10,7 @@ from copy import copy
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, cached_property
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec import Raw, json
 
@@ -48,13 +48,12 @@ from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW, TaskIds
 from fogactors.wire.messages import TaskMessage
 
-R = TypeVar("R")
 Row = dict[str, Any]
 """The values of a new row, by column."""
 
 
 @dataclass(frozen=True)
-class _Draft(Generic[R]):
+class _Draft[R]:
     """Validated work.
 
     Attributes:
@@ -78,7 +77,7 @@ class OutboxWriter:
         self._service = service
         self._internals = service.internals
 
-    async def write(self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], Awaitable[object]]) -> Handle[R]:
+    async def write[R](self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], Awaitable[object]]) -> Handle[R]:
         """Validate work, upload its payloads, pass its row to `insert`, and return its handle."""
         with self._drafting(work) as draft:
             if draft.uploads:
@@ -87,7 +86,7 @@ class OutboxWriter:
                 await insert(draft.row)
         return draft.handle
 
-    def write_blocking(self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], object]) -> BlockingHandle[R]:
+    def write_blocking[R](self, work: TaskCall[R] | Flow[R], insert: Callable[[Row], object]) -> BlockingHandle[R]:
         """Perform the same steps as `write` synchronously."""
         blocking = self._service.blocking
         with self._drafting(work) as draft:
@@ -97,7 +96,7 @@ class OutboxWriter:
                 insert(draft.row)
         return blocking._wrap(draft.handle)  # pyright: ignore[reportPrivateUsage] - not for applications
 
-    def _drafting(self, work: TaskCall[R] | Flow[R]) -> AbstractContextManager[_Draft[R]]:
+    def _drafting[R](self, work: TaskCall[R] | Flow[R]) -> AbstractContextManager[_Draft[R]]:
         """Return a context manager that validates work, and runs its submit hooks around the block."""
         self._check_context()
         if isinstance(work, Flow):
@@ -117,7 +116,7 @@ class OutboxWriter:
             channel.request(UploadPayloads("", b""), self._service.name)
 
     @contextmanager
-    def _drafting_task(self, call: TaskCall[R]) -> Generator[_Draft[R]]:
+    def _drafting_task[R](self, call: TaskCall[R]) -> Generator[_Draft[R]]:
         self._internals.check_owner(call.task)
         options = call.task.settings
         task = correlate(message_of(call, _new_id, created=utc_now(), not_before=options.not_before))
@@ -133,7 +132,7 @@ class OutboxWriter:
             yield self._draft(handle, SavedTask(task), {task.id: task.args})
 
     @contextmanager
-    def _drafting_flow(self, flow: Flow[R]) -> Generator[_Draft[R]]:
+    def _drafting_flow[R](self, flow: Flow[R]) -> Generator[_Draft[R]]:
         if flow.first is None:
             yield _Draft(empty_handle(flow), None, {})
             return
@@ -153,7 +152,7 @@ class OutboxWriter:
             handle: Handle[R] = FlowHandle(flow_id, self._internals, name=flow.name, returns=plan.returns)
             yield self._draft(handle, SavedFlow(outline, correlation_id()), steps)
 
-    def _draft(self, handle: Handle[R], work: SavedWork, arguments: dict[str, Raw]) -> _Draft[R]:
+    def _draft[R](self, handle: Handle[R], work: SavedWork, arguments: dict[str, Raw]) -> _Draft[R]:
         row = {
             "id": random_hex(16),  # An application may submit several tasks with the same custom ID.
             "service": self._service.name,

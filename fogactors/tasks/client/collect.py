@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import anyio
 
@@ -14,8 +14,6 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.prefetch import BATCH, ReadMany, prefetch
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
-
-R = TypeVar("R")
 
 CANCEL_S: Final = 2.0
 """The timeout in seconds for cancelling the remaining waits when the caller stops iterating."""
@@ -37,7 +35,7 @@ def to_handles(items: Iterable[object], from_id: Callable[[str], Handle[Any]]) -
     return handles
 
 
-async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> list[R]:
+async def results[R](read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> list[R]:
     """Return the values of the tasks in order. See `Service.results`."""
     timeout_s = _seconds(timeout)
     deadline = loop_time() + timeout_s
@@ -54,7 +52,7 @@ async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duratio
     return values
 
 
-async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> AsyncGenerator[list[int]]:
+async def completed[R](read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> AsyncGenerator[list[int]]:
     """Yield the positions of the handles whose tasks have finished, in batches. See `Service.as_completed`."""
     timeout_s = _seconds(timeout)
     deadline = loop_time() + timeout_s

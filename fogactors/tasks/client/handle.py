@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, overload
 
 from msgspec import Raw
 
@@ -39,10 +39,6 @@ POLL_S: Final = 1.0
 """The interval at which `progress` reads the status, in seconds."""
 
 
-R = TypeVar("R", covariant=True)
-T = TypeVar("T")
-
-
 class TaskClient(Protocol):
     """The interface that a handle requires from its service, result reader or task queue."""
 
@@ -52,7 +48,7 @@ class TaskClient(Protocol):
     async def fetch(self, value: Raw) -> object: ...
 
 
-class Handle(str, Generic[R]):
+class Handle[R](str):
     """A reference to a submitted task, used to get its result, check its status or cancel it.
 
     Submitting a task returns its handle::
@@ -150,11 +146,11 @@ class Handle(str, Generic[R]):
         return result
 
     @overload
-    async def result(self: Handle[Work[T]], timeout: Duration) -> T: ...
+    async def result[T](self: Handle[Work[T]], timeout: Duration) -> T: ...
     @overload
     async def result(self, timeout: Duration) -> R: ...
     @overload
-    async def result(self, timeout: Duration, *, returns: type[T]) -> T: ...
+    async def result[T](self, timeout: Duration, *, returns: type[T]) -> T: ...
     async def result(self, timeout: Duration, *, returns: Any = None) -> Any:
         """Wait for the task to finish, and return the value that it produced.
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from hashlib import blake2b
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeVar, overload
+from typing import Any, Final, overload
 
 import anyio
 from msgspec import Raw, Struct
@@ -56,9 +56,6 @@ from fogactors.wire.ids import TaskIds, is_custom
 from fogactors.wire.messages import Priority, TaskMessage
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 from fogactors.wire.unset import without_marks
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 MAX_IN_FLIGHT: Final = 200
 """The maximum number of unconfirmed messages that `submit_many` can have in flight at one time."""
@@ -213,11 +210,13 @@ class Submitter:
             await self._history.close()
 
     @overload
-    async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
+    async def submit[R](self, task: TaskCall[R], /) -> Handle[R]: ...
     @overload
-    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    async def submit[**P, R](self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
     @step_decoder(_restore_handle)
-    async def submit(self, task: TaskDef[P, R] | TaskCall[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def submit[**P, R](
+        self, task: TaskDef[P, R] | TaskCall[R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Handle[R]:
         """Submit a task and wait for the broker to confirm it.
 
         To set a priority, tier or delay for one call, submit `task.options(...)`. With `options(idempotency_key=...)`,
@@ -243,7 +242,7 @@ class Submitter:
         return await self._submit(call_of(task, args, kwargs))
 
     @step_decoder(_restore_handles)
-    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit many calls concurrently and wait for the broker to confirm all of them.
 
         For example::
@@ -479,7 +478,7 @@ class Submitter:
 
     # Publishing
 
-    async def _submit(self, call: TaskCall[R]) -> Handle[R]:
+    async def _submit[R](self, call: TaskCall[R]) -> Handle[R]:
         task = call.task
         message = correlate(self._message(call))
         has_new_id = not (message.may_be_duplicate or message.idempotency_key)
@@ -487,7 +486,7 @@ class Submitter:
 
         try:
             task_id = await self._send(message, task.settings.deadline_s)
-        except (QueueFull, Unroutable, MessageTooLarge):
+        except QueueFull, Unroutable, MessageTooLarge:
             if has_references(message.args) and not self._may_share_holder(message):
                 await self._payloads.release(message.id)
             raise

@@ -433,6 +433,6 @@ def _held(reply: ControlReply) -> HeldTaskStatus | None:
     """Return the task status in an executor's reply, or `None` if the status is missing or cannot be decoded."""
     try:
         held: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
     return held

@@ -61,7 +61,7 @@ from fogactors.wire.calls import error_info
 from fogactors.wire.ids import flow_of
 from fogactors.wire.messages import Load, TaskMessage
 
-_TICK = object()
+_TICK = sentinel("_TICK")
 """The message that triggers periodic housekeeping."""
 
 

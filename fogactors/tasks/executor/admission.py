@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -29,8 +29,6 @@ from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import DeadLetter, Priority, Reason, TaskMessage
 from fogactors.wire.topology import delayed_s
-
-N = TypeVar("N", int, float)
 
 GROWTH_BYTES: Final = 1024
 """The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
@@ -225,7 +223,7 @@ def limit_to_definition(task: TaskMessage, definition: TaskDef[..., Any], defaul
         task.time_limit = min(task.time_limit, options.time_limit or default_limit_s)
 
 
-def _at_most(requested: N | None, defined: N | None) -> N | None:
+def _at_most[N: (int, float)](requested: N | None, defined: N | None) -> N | None:
     if defined is not None and requested is not None and 0 < requested < defined:
         return requested
     return defined

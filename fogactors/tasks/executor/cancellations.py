@@ -230,7 +230,7 @@ class Cancellations(Loader):
         marker = Control(id=random_hex(8), command="ping", at=utc_now())  # Roles ignore a ping on this exchange.
         try:
             await self._bus.publish(CANCELLATIONS, "", Message(encode(marker), type="control"), timeout=BUS_TIMEOUT_S)
-        except (AccessRefused, QueueMissing):
+        except AccessRefused, QueueMissing:
             raise
         except BusError:
             # The marker also goes to each worker's command queue. If one of those queues is on a failed node, the

@@ -28,7 +28,7 @@ class Loader:
             try:
                 with anyio.fail_after(self._timings.store_load_s):
                     await self._load_data()
-            except (StoreError, TimeoutError):
+            except StoreError, TimeoutError:
                 with anyio.move_on_after(self._timings.retry_s):
                     await self._stale.wait()
                 self.refresh()

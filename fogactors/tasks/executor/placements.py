@@ -97,7 +97,7 @@ class Placements(Loader):
         while not self._has_loaded:
             try:
                 await self._bus.inspect(self._routes.route_for("normal", placement).queue)
-            except (QueueMissing, AccessRefused):
+            except QueueMissing, AccessRefused:
                 break
             except BusError:
                 await anyio.sleep(self._timings.retry_s)

@@ -16,13 +16,11 @@ their share of the worker's time.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.messages import GUARANTEE_EVERY, PRIORITIES
-
-T = TypeVar("T")
 
 PASSES: Final = 10
 """The maximum number of tasks that may start ahead of a task that does not fit in the free capacity."""
@@ -108,7 +106,7 @@ class SchedulingPolicy:
         """Return how many of a queue's tasks must start next because the queue has been skipped too often."""
         return max(self._skipped[source.level], source.skipped) // (GUARANTEE_EVERY - 1)
 
-    def choose(self, sources: Sequence[Source[T]], free: Amount) -> tuple[Source[T] | None, list[Source[T]]]:
+    def choose[T](self, sources: Sequence[Source[T]], free: Amount) -> tuple[Source[T] | None, list[Source[T]]]:
         """Select the queue whose next task should start.
 
         Args:
@@ -129,7 +127,7 @@ class SchedulingPolicy:
                 return source, []
         return None, []
 
-    def candidates(self, sources: Sequence[Source[T]]) -> list[Source[T]]:
+    def candidates[T](self, sources: Sequence[Source[T]]) -> list[Source[T]]:
         """Return the queues in rank order, stopping at the first one that a higher-ranked queue can block."""
         allowed: list[Source[T]] = []
         for source in sorted(sources, key=self.rank):
@@ -138,7 +136,7 @@ class SchedulingPolicy:
             allowed.append(source)
         return allowed
 
-    def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
+    def record_start[T](self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
         """Update the counters when a task starts. `sources` and `free` describe the state just before the start."""
         started.skipped = 0
         started.passed = 0
@@ -164,7 +162,7 @@ class SchedulingPolicy:
         return -overdue, source.level, -_overdue(source.skipped), -source.precedence, -source.skipped
 
 
-def _blockers(source: Source[T], too_large: list[Source[T]]) -> list[Source[T]]:
+def _blockers[T](source: Source[T], too_large: list[Source[T]]) -> list[Source[T]]:
     """Return the queues in `too_large` whose next task must start before that of `source`."""
     return [larger for larger in too_large if larger.level < source.level or larger.passed >= PASSES]
 

@@ -20,13 +20,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from fogactors.tasks.tiers import Amount
 from fogactors.tasks.timeshare import QueueUsage
 from fogactors.wire.messages import PRIORITIES, Priority
-
-T = TypeVar("T")
 
 SUBSCRIBE_S: Final = 0.5
 """The maximum time to reserve capacity for a queue until the broker confirms the queue's new consumer, in seconds."""
@@ -51,7 +49,7 @@ ROUNDING_ERROR: Final = 1e-3
 
 
 @dataclass(slots=True, eq=False)
-class QueueConsumer(Generic[T]):
+class QueueConsumer[T]:
     """A consumer and its channel. The channel stays open until all of its deliveries are settled.
 
     Attributes:
@@ -80,31 +78,31 @@ class QueueConsumer(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Subscribe(Generic[T]):
+class Subscribe[T]:
     """An instruction to start a consumer. Report back with `subscribed` or `subscription_lost`."""
 
     subscription: QueueConsumer[T]
 
 
 @dataclass(frozen=True, slots=True)
-class Unsubscribe(Generic[T]):
+class Unsubscribe[T]:
     """An instruction to cancel a consumer. Report back with `unsubscribed` or `subscription_lost`."""
 
     subscription: QueueConsumer[T]
 
 
 @dataclass(frozen=True, slots=True)
-class CloseChannel(Generic[T]):
+class CloseChannel[T]:
     """An instruction to close a consumer's channel."""
 
     subscription: QueueConsumer[T]
 
 
-ConsumerInstruction = Subscribe[T] | Unsubscribe[T] | CloseChannel[T]
+type ConsumerInstruction[T] = Subscribe[T] | Unsubscribe[T] | CloseChannel[T]
 
 
 @dataclass(slots=True, eq=False)
-class Source(Generic[T]):
+class Source[T]:
     """One queue, as seen by one executor. Methods that affect consumers return the instructions to carry out.
 
     Attributes:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from typing import Any, Final, Generic, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 from msgspec import Struct
 
@@ -190,8 +190,6 @@ class Entry(Struct, eq=False):
         self.subscription = redelivery.subscription
 
 
-T = TypeVar("T", bound=Entry)
-
 Action = Literal["prepare", "run", "interrupt", "resume", "detach", "rejoin", "settle", "forget"]
 """An instruction about one task.
 
@@ -205,13 +203,13 @@ Action = Literal["prepare", "run", "interrupt", "resume", "detach", "rejoin", "s
 * `forget`: Release everything that is still held for the task.
 """
 
-Instruction = tuple[Action, T] | ConsumerInstruction[T]
+type Instruction[T: Entry] = tuple[Action, T] | ConsumerInstruction[T]
 
 Verdict = Literal["start", "download", "isolate"]
 """The result of preparing a task that has no outcome yet."""
 
 
-class WorkerState(Generic[T]):
+class WorkerState[T: Entry]:
     """The tasks, consumers and capacity of one executor. Times are in seconds on a monotonic clock.
 
     Args:
@@ -1052,5 +1050,5 @@ class WorkerState(Generic[T]):
         self.wake_at = min(self.wake_at, time)
 
 
-def _is_next_pinned(source: Source[T]) -> bool:
+def _is_next_pinned[T: Entry](source: Source[T]) -> bool:
     return bool(source.waiting) and source.waiting[0].is_pinned

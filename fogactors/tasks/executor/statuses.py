@@ -62,7 +62,7 @@ class StatusWriter:
                 self.wake()
             try:
                 await self._write(statuses)
-            except (StoreError, WireError):
+            except StoreError, WireError:
                 # The stored statuses are now unknown, so write them all again. Obsolete statuses will expire.
                 self._renew_at = -math.inf
                 await anyio.sleep(jittered(self._timings.retry_s))

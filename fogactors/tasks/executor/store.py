@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec import Struct, field
@@ -40,8 +40,6 @@ BACKPRESSURE_S: Final = MIN_RETENTION_S + 10
 
 The wait must fit in the margin between a task's time limit and the broker's consumer timeout.
 """
-
-T = TypeVar("T")
 
 
 class _StartBatch(Struct):
@@ -88,11 +86,11 @@ class GuardedStore:
         """Whether the most recent request failed."""
         return self._breaker.is_open
 
-    async def read(self, function: Callable[[], Awaitable[T]]) -> T | None:
+    async def read[T](self, function: Callable[[], Awaitable[T]]) -> T | None:
         """Send a read-only request. Return `None` if the store does not reply."""
         return await self._breaker.try_call(function, can_close=False)
 
-    async def write(self, function: Callable[[], Awaitable[T]]) -> T | None:
+    async def write[T](self, function: Callable[[], Awaitable[T]]) -> T | None:
         """Send a write request. Return `None` if the store does not reply."""
         return await self._breaker.try_call(function)
 
@@ -126,7 +124,7 @@ class GuardedStore:
             return list(range(len(results)))
         return unstored
 
-    async def _write(self, oldest: TaskResult, write: Callable[[], Awaitable[T]]) -> T | None:
+    async def _write[T](self, oldest: TaskResult, write: Callable[[], Awaitable[T]]) -> T | None:
         """Record results, waiting while the store applies backpressure.
 
         The deliveries stay unacknowledged during the wait, so the broker stops sending tasks to this executor.

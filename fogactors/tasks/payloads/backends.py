@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import anyio
@@ -43,7 +43,6 @@ from fogactors.wire.binary import format_size
 if TYPE_CHECKING:
     from fogactors.store import Store
 
-T = TypeVar("T")
 
 INLINE_BYTES: Final = 256 * 1024
 """The amount of data above which local files are read and written in a thread."""
@@ -60,7 +59,7 @@ _MAX_ERROR_CHARS: Final = 400
 _LOGINS: Final = {"s3": ("access_key_id", "secret_access_key"), "az": ("account_name", "account_key")}
 
 
-async def run_local(size: float, function: Callable[..., T], *args: object) -> T:
+async def run_local[T](size: float, function: Callable[..., T], *args: object) -> T:
     """Call a function that processes `size` bytes of local data. Use a thread if `size` exceeds `INLINE_BYTES`."""
     if size <= INLINE_BYTES or is_simulated():
         return function(*args)

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal
 from weakref import WeakValueDictionary
 
 import anyio
@@ -50,7 +50,6 @@ from fogactors.wire.codec import encode
 if TYPE_CHECKING:
     from fogactors.store import Store
 
-T = TypeVar("T")
 
 PARALLEL: Final = 4
 """The number of parts that a client uploads, or downloads, at the same time. This bounds its memory usage."""
@@ -188,11 +187,11 @@ class Payloads:
 
     # -- errors
 
-    async def retry_transfer(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def retry_transfer[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Retry a whole transfer, or its preparation, for up to `retry_s`, and return its result."""
         return await Retrier(self._retry_s, self._report).run(step)
 
-    async def _retry(self, kind: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, kind: str, request: Callable[[], Awaitable[T]]) -> T:
         """Retry one request during a short outage, so that a large transfer does not have to restart."""
         return await self._retriers[kind].run(request)
 
@@ -572,7 +571,7 @@ class Payloads:
         return copy
 
 
-async def for_each(items: Sequence[T], handle: Callable[[T], Awaitable[None]]) -> None:
+async def for_each[T](items: Sequence[T], handle: Callable[[T], Awaitable[None]]) -> None:
     """Handle items in order, `PARALLEL` at a time.
 
     If several items fail, as in an outage, raise only the first error, so that callers can catch it by its class.

@@ -156,7 +156,7 @@ def _create_locked(parent: Path) -> tuple[Path, IO[bytes]]:
 def _try_lock(lock_file: IO[bytes]) -> bool:
     try:
         return lock(lock_file)
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return True  # Locks are not supported, so no other process can remove the directory either.
 
 

@@ -12,14 +12,12 @@ requeues the message. A task's result cannot be requeued, so its upload is retri
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
 from fogactors.errors import MessageTooLarge, PayloadLost, StoreError, StoreUnsupported
 from fogactors.util.clock import loop_time
-
-T = TypeVar("T")
 
 PERMANENT: Final = (PayloadLost, MessageTooLarge)
 """The errors that retrying a transfer cannot fix."""
@@ -48,7 +46,7 @@ class Retrier:
         self._failing_since: float | None = None
         self._last_failure = 0.0
 
-    async def run(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Retry a request until it succeeds, and return its result. Raises `StoreError` once the budget is used up."""
         if loop_time() > self._last_failure + self._budget_s:  # The earlier failures belong to another outage.
             self._failing_since = None

@@ -141,7 +141,7 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
             detached[name] = _detach_binary(value)
             return _empty(type(value).__name__)
 
-        args = (*map(detach, codec.parameters, args), *args[len(codec.parameters) :])
+        args = (*map(detach, codec.parameters, args, strict=False), *args[len(codec.parameters) :])
         kwargs = {name: detach(name, value) for name, value in kwargs.items()}
 
     raw = codec.encode(args, kwargs)

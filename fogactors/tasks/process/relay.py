@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo, ProgressReporter, keep
@@ -24,8 +24,6 @@ from fogactors.tasks.process.target import RelayTarget, services
 from fogactors.util.tracing import correlated, traced
 from fogactors.wire.calls import to_json
 
-T = TypeVar("T")
-
 
 class StepClient(Protocol):
     """The interface through which a running task reads and stores step results."""
@@ -34,7 +32,7 @@ class StepClient(Protocol):
 
     async def put(self, task_id: str, name: str, value: str) -> str: ...
 
-    def from_thread(self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T: ...
+    def from_thread[T](self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T: ...
 
 
 current_steps: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)

@@ -47,7 +47,7 @@ def demo_cluster(
     no_faults: NoFaults = False,
     no_live: NoLive = False,
     json: Json = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Install the servers without asking.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", description="Install the servers without asking.")] = False,
 ) -> None:
     """Run the demo job on a three-node RabbitMQ cluster, and kill the master."""
     inputs = find_inputs(path, limit, out)

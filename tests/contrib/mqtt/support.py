@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 import anyio.to_thread
 from paho.mqtt.client import Client, MQTTv5
@@ -16,8 +15,6 @@ from paho.mqtt.enums import CallbackAPIVersion
 from tests.services import Mosquitto, ServiceUnavailable, skip_or_fail
 from tests.support.fog import Command, Fog
 from tests.support.polling import eventually
-
-S = TypeVar("S", bound=Mosquitto)
 
 WAIT_S = 90
 
@@ -52,7 +49,7 @@ mqtt.route("batched/+", record_many, batch=100, within_s=1)
 
 
 @asynccontextmanager
-async def running(server: S) -> AsyncIterator[S]:
+async def running[S: Mosquitto](server: S) -> AsyncIterator[S]:
     """Run a server, or skip the test if Mosquitto is unavailable."""
     try:
         await server.start()

@@ -276,10 +276,10 @@ async def test_permits_lost_in_store_outages_do_not_count_as_crashes():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=1.0, timings=fast(limit_poll_s=0.05)) as fog:
         handles = await shop.submit(1)
-        for outages in range(1, CRASHES_ALLOWED + 2):
-            await fog.recorder.wait_for(TaskStarted, count=outages, timeout=15)
+        for outage in range(1, CRASHES_ALLOWED + 2):
+            await fog.recorder.wait_for(TaskStarted, count=outage, timeout=15)
             fog.store.unavailable = True
-            await fog.recorder.wait_for(PermitLost, count=outages)
+            await fog.recorder.wait_for(PermitLost, count=outage)
             await eventually(lambda: not shop.running, "the end of the run")
             fog.store.unavailable = False
         await shop.finish(handles)

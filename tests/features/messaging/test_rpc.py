@@ -104,7 +104,7 @@ async def answers_again(client: RPCClient, server: RPCServer) -> None:
     async def answered() -> bool:
         try:
             return await client.call(server.service, 7) == 7
-        except (NoSuchService, BusUnavailable):
+        except NoSuchService, BusUnavailable:
             return False  # Each lost connection detects the failure and reconnects independently.
 
     await eventually(answered, "calls are answered again")

@@ -44,7 +44,7 @@ class Value(Struct):
     def read(self) -> str:
         return self.cell if self.file is None else self.file.path.read_text()
 
-    def reply(self) -> "Value":
+    def reply(self) -> Value:
         """Return a value whose file the sender has never seen, and must therefore download."""
         text = f"reply to {self.read()}"
         return Value(text, self.file and File.from_bytes(text.encode(), "reply.txt"))

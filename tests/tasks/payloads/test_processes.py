@@ -64,7 +64,7 @@ def services(services: Services) -> Services:
     return with_empty_store(services)
 
 
-async def until_indexed(app: "App", task_id: str) -> None:
+async def until_indexed(app: App, task_id: str) -> None:
     async def is_indexed() -> bool:
         return (await app.fog.run("dlq", "show", task_id)).code == 0
 

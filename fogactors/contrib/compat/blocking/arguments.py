@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from fogactors.errors import ConfigError
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def also_accepts(*positional: str, **aliases: str) -> Callable[[F], F]:
+def also_accepts[F: Callable[..., Any]](*positional: str, **aliases: str) -> Callable[[F], F]:
     """Decorate a method or class so that it also accepts the older library's arguments.
 
     Args:

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar, Unpack
+from typing import Any, Final, Protocol, Unpack
 
 from fogactors.contrib.compat.blocking.arguments import also_accepts, check_durable
 from fogactors.contrib.compat.blocking.program import broker_url, program_name
@@ -30,8 +30,6 @@ from fogactors.wire.topology import Binding, Queue, Topology
 
 PERSISTENT: Final = 2
 """The AMQP delivery mode of a persistent message."""
-
-T = TypeVar("T")
 
 
 class Properties(Protocol):
@@ -145,7 +143,7 @@ class EventBus(ServingFacade[AsyncEventBus], EventBusOptions):
         )
 
     @also_accepts("pattern", "handler", "queue_name", event_pattern="pattern")
-    def subscribe(
+    def subscribe[T](
         self,
         pattern: str,
         handler: Callable[[Event[T]], Any],

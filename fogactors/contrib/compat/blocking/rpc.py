@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from copy import copy
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 from fogactors import errors
 from fogactors.bus.base import CONNECT_TIMEOUT_S
@@ -39,9 +39,6 @@ SERVER_START_S: Final = 2.0
 Programs written for the older messaging library may start a server in a thread and call it immediately.
 """
 RETRY_S: Final = 0.05
-
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 
 class NoSuchService(errors.NoSuchService, TimeoutError):
@@ -86,7 +83,7 @@ class RPCServer(ServingFacade[Session], RPCServerOptions):
         return self.service
 
     @also_accepts("fn", handler="fn")
-    def register_handler(self, fn: F) -> F:
+    def register_handler[F: Callable[..., Any]](self, fn: F) -> F:
         """Register the function that handles requests. See docs/reference/messaging.md for the supported types.
 
         Args:
@@ -168,7 +165,7 @@ class RPCClient(ServingFacade[AsyncRPCClient]):
     @overload
     def call(self, service: str, request: Any, timeout: Duration = 30.0) -> Any: ...
     @overload
-    def call(self, service: str, request: Any, timeout: Duration = 30.0, *, returns: type[T]) -> T: ...
+    def call[T](self, service: str, request: Any, timeout: Duration = 30.0, *, returns: type[T]) -> T: ...
     @also_accepts("service", "request", "timeout", queue_name="service")
     def call(self, service: str, request: Any, timeout: Duration = 30.0, *, returns: Any = None) -> Any:
         """Call a service, and block until it replies.

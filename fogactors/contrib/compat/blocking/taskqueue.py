@@ -16,7 +16,7 @@ from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from fogactors.contrib.compat.blocking.arguments import also_accepts, check_durable
 from fogactors.contrib.compat.blocking.events import check_plain
@@ -28,8 +28,6 @@ from fogactors.service.blocking.handle import BlockingHandle
 from fogactors.tasks.times import DRAIN_S
 from fogactors.util.durations import Duration
 from fogactors.wire.work import work_topology
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @also_accepts("url", "name", "exchange", rabbitmq_url="url", queue_name="name")
@@ -122,7 +120,7 @@ class TaskQueue(ServingFacade[AsyncTaskQueue], TaskQueueOptions):
         check_plain(handler)
         self._queue.register_handler(task_type, handler, **options)
 
-    def handler(self, task_type: str, **options: Unpack[HandlerOptions]) -> Callable[[F], F]:
+    def handler[F: Callable[..., Any]](self, task_type: str, **options: Unpack[HandlerOptions]) -> Callable[[F], F]:
         """Return a decorator that registers a task handler, as in `@queue.handler("report")`.
 
         Args:

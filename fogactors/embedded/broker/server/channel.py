@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count, takewhile
 from secrets import token_urlsafe
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 from weakref import WeakSet
 
 from pamqp import commands
@@ -48,10 +48,8 @@ DELIVERY_BYTES: Final = 4096
 """The memory that a delivery is assumed to need in addition to its body."""
 _REPLY_TEXT_MAX: Final = 255
 
-F = TypeVar("F", bound=Frame)
 
-
-def _unchecked(kind: type[F]) -> type[F]:
+def _unchecked[F: Frame](kind: type[F]) -> type[F]:
     """Return a variant of a pamqp method class that skips name validation. pamqp is stricter than RabbitMQ."""
 
     def validate(_: Frame) -> None: ...

@@ -217,7 +217,7 @@ def test_connection_loss_fails_call_immediately_and_both_sides_recover(backend: 
         def works() -> bool:
             try:
                 return client.call(server.service, "quick") == "done"
-            except (NoSuchService, BusUnavailable):
+            except NoSuchService, BusUnavailable:
                 return False
 
         eventually_sync(works, "both are back")

@@ -65,7 +65,7 @@ def call(client: RPCClient, server: RPCServer, request: Any, timeout: float = 20
     def answered() -> bool:
         try:
             answers.append(client.call(server.service, request, timeout=timeout))
-        except (NoSuchService, CallLost, BusUnavailable):
+        except NoSuchService, CallLost, BusUnavailable:
             return False
         return True
 
