@@ -15,7 +15,7 @@ from fogactors.features.access import redis_acl, redis_rules
 from fogactors.runtime.config.settings import users_of
 from fogactors.wire.access import User, is_on_broker, permissions, tags
 
-access = typer.Typer(help="Print user permissions and the Redis ACL file.", no_args_is_help=True)
+access = typer.Typer(description="Print user permissions and the Redis ACL file.", no_args_is_help=True)
 
 
 @access.command()

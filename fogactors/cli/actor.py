@@ -35,18 +35,22 @@ from fogactors.util.text import printable
 from fogactors.wire.calls import to_json
 from fogactors.wire.messages import ActorMessage
 
-actor = typer.Typer(help="Inspect and manage durable actors.", no_args_is_help=True)
+actor = typer.Typer(description="Inspect and manage durable actors.", no_args_is_help=True)
 
-Address = Annotated[str, typer.Argument(metavar="SERVICE/CLASS/KEY", help="The actor, such as shop/Cart/alice.")]
-Target = Annotated[str, typer.Argument(metavar="SERVICE/CLASS[/KEY]", help="One actor, or all actors of a class.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+Address = Annotated[str, typer.Argument(metavar="SERVICE/CLASS/KEY", description="The actor, such as shop/Cart/alice.")]
+Target = Annotated[
+    str, typer.Argument(metavar="SERVICE/CLASS[/KEY]", description="One actor, or all actors of a class.")
+]
+Yes = Annotated[bool, typer.Option("--yes", "-y", description="Do not ask for confirmation.")]
 
 
 @actor.command("list")
 @in_loop
 async def list_(
-    actor_type: Annotated[str, typer.Argument(metavar="[SERVICE/CLASS]", help="List the keys of this type.")] = "",
-    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most N actors.")] = 50,
+    actor_type: Annotated[
+        str, typer.Argument(metavar="[SERVICE/CLASS]", description="List the keys of this type.")
+    ] = "",
+    limit: Annotated[int, typer.Option("--limit", ge=1, metavar="N", description="List at most N actors.")] = 50,
     json: Json = False,
 ) -> None:
     """List the actor types and the blocked or retrying actors, or the keys of one type."""
@@ -74,7 +78,7 @@ async def list_(
 @in_loop
 async def show(
     address: Address,
-    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Show at most N messages.")] = 10,
+    limit: Annotated[int, typer.Option("--limit", ge=1, metavar="N", description="Show at most N messages.")] = 10,
     json: Json = False,
 ) -> None:
     """Show an actor's state, timers and mailbox, and why it is blocked."""
@@ -99,12 +103,16 @@ async def skip(address: Address, json: Json = False) -> None:
 @in_loop
 async def send(
     address: Address,
-    method: Annotated[str, typer.Argument(metavar="METHOD", help="The name of the method.")],
+    method: Annotated[str, typer.Argument(metavar="METHOD", description="The name of the method.")],
     arguments: Arguments = None,
     args: ArgumentsJson = None,
-    wait: Annotated[bool, typer.Option("--wait", help="Wait for the turn, and print its result.")] = False,
-    timeout: Annotated[float, typer.Option(min=0.001, max=1e6, metavar="SECONDS", help="Timeout for --wait.")] = 30.0,
-    idempotency_key: Annotated[str | None, typer.Option(metavar="KEY", help="Key that prevents duplicates.")] = None,
+    wait: Annotated[bool, typer.Option("--wait", description="Wait for the turn, and print its result.")] = False,
+    timeout: Annotated[
+        float, typer.Option(ge=0.001, le=1e6, metavar="SECONDS", description="Timeout for --wait.")
+    ] = 30.0,
+    idempotency_key: Annotated[
+        str | None, typer.Option(metavar="KEY", description="Key that prevents duplicates.")
+    ] = None,
     json: Json = False,
 ) -> None:
     """Send a message to an actor.

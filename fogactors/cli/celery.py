@@ -26,17 +26,19 @@ TARGET: Final = "fogactors.contrib.celery.loaded:service"
 """The service that runs the Celery application."""
 
 CeleryApp = Annotated[
-    str | None, typer.Option("--celery", metavar="APP", help="A Celery application, as given to `celery --app`.")
+    str | None, typer.Option("--celery", metavar="APP", description="A Celery application, as given to `celery --app`.")
 ]
 Queues = Annotated[
     list[str] | None,
-    typer.Option("--queues", "-Q", metavar="NAMES", help="The Celery queues to consume, separated by commas."),
+    typer.Option("--queues", "-Q", metavar="NAMES", description="The Celery queues to consume, separated by commas."),
 ]
 Pool = Annotated[
     Literal["prefork", "threads"] | None,
-    typer.Option("--pool", help="Where Celery tasks run. Defaults to the worker_pool setting."),
+    typer.Option("--pool", description="Where Celery tasks run. Defaults to the worker_pool setting."),
 ]
-Beat = Annotated[bool | None, typer.Option("--beat/--no-beat", "-B", help="Run Celery's beat_schedule in the workers.")]
+Beat = Annotated[
+    bool | None, typer.Option("--beat/--no-beat", "-B", description="Run Celery's beat_schedule in the workers.")
+]
 
 
 def with_celery(

@@ -39,10 +39,12 @@ def _shown(key: str, value: object) -> object:
 
 
 def check(
-    services: Annotated[list[str] | None, typer.Argument(metavar="[MODULE:NAME]...", help="Services to check.")] = None,
+    services: Annotated[
+        list[str] | None, typer.Argument(metavar="[MODULE:NAME]...", description="Services to check.")
+    ] = None,
     imports: Imports = None,
     json: Json = False,
-    values: Annotated[bool, typer.Option("--values", help="Also print every value and its source.")] = False,
+    values: Annotated[bool, typer.Option("--values", description="Also print every value and its source.")] = False,
     celery: CeleryApp = None,
     beat: Beat = None,
 ) -> None:
@@ -89,8 +91,10 @@ def _print_findings(findings: list[Finding], setting_count: int, services: list[
 
 @in_loop
 async def tree(
-    role: Annotated[str | None, typer.Argument(metavar="[ROLE]", help="Show only this role's trees.")] = None,
-    live: Annotated[bool, typer.Option("--live", help="Show the state and restarts of running processes.")] = False,
+    role: Annotated[str | None, typer.Argument(metavar="[ROLE]", description="Show only this role's trees.")] = None,
+    live: Annotated[
+        bool, typer.Option("--live", description="Show the state and restarts of running processes.")
+    ] = False,
     node: NodeOption = None,
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,

@@ -32,7 +32,7 @@ from fogactors.runtime.connect import connect
 EXIT_REJECTED: Final = 1
 DONE_S: Final = 600.0
 
-cluster = typer.Typer(no_args_is_help=True, help="Recover the broker cluster.")
+cluster = typer.Typer(no_args_is_help=True, description="Recover the broker cluster.")
 
 
 @cluster.command()
@@ -41,10 +41,12 @@ async def recover(
     lost: Annotated[
         list[str] | None,
         typer.Option(
-            "--lost", metavar="NODE", help="A node that has permanently lost its data and cannot report the loss."
+            "--lost",
+            metavar="NODE",
+            description="A node that has permanently lost its data and cannot report the loss.",
         ),
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", description="Do not ask for confirmation.")] = False,
 ) -> int:
     """Rebuild the cluster from this node after a majority of the brokers have permanently lost their data.
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
-from typing import Annotated, Any, NoReturn, ParamSpec
+from typing import Annotated, Any, NoReturn
 
 import anyio
 import msgspec
@@ -24,8 +24,6 @@ from fogactors.runtime.discovery import attach, find_for_command, remember, use,
 from fogactors.store import Store
 from fogactors.util.text import printable, printable_json
 
-P = ParamSpec("P")
-
 
 @dataclass(slots=True)
 class _State:
@@ -38,17 +36,23 @@ class _State:
 state = _State()
 
 Imports = Annotated[
-    list[str] | None, typer.Option("--import", "-i", metavar="MODULE", help="Import a task module; repeatable.")
+    list[str] | None, typer.Option("--import", "-i", metavar="MODULE", description="Import a task module; repeatable.")
 ]
 ServiceTarget = Annotated[
-    str | None, typer.Option("--service", "-s", metavar="MODULE:NAME", help="The task's service, such as shop:shop.")
+    str | None,
+    typer.Option("--service", "-s", metavar="MODULE:NAME", description="The task's service, such as shop:shop."),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+Json = Annotated[bool, typer.Option("--json", description="Print JSON.")]
 Arguments = Annotated[
-    list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", help="Task arguments, as JSON values or plain text.")
+    list[str] | None,
+    typer.Argument(metavar="[KEY=VALUE]...", description="Task arguments, as JSON values or plain text."),
 ]
-ArgumentsJson = Annotated[str | None, typer.Option("--args", metavar="JSON", help="All arguments as a JSON object.")]
-OutFile = Annotated[Path | None, typer.Option("--out", "-o", metavar="FILE", help="Write to a file instead of stdout.")]
+ArgumentsJson = Annotated[
+    str | None, typer.Option("--args", metavar="JSON", description="All arguments as a JSON object.")
+]
+OutFile = Annotated[
+    Path | None, typer.Option("--out", "-o", metavar="FILE", description="Write to a file instead of stdout.")
+]
 
 
 def load_settings(
@@ -142,7 +146,7 @@ def run_main(main: Callable[[], Awaitable[int]]) -> NoReturn:
     raise typer.Exit(boot.run(main, debug=state.debug))
 
 
-def in_loop(command: Callable[P, Awaitable[int | None]]) -> Callable[P, NoReturn]:
+def in_loop[**P](command: Callable[P, Awaitable[int | None]]) -> Callable[P, NoReturn]:
     """Turn a coroutine function into a command whose exit code is the function's return value, or 0 for `None`."""
 
     @wraps(command)

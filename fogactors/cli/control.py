@@ -18,16 +18,20 @@ from fogactors.wire.messages import Command, ControlReply
 
 EXIT_NO_PROCESSES: Final = 1
 
-NodeOption = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Select only the roles on this node.")]
+NodeOption = Annotated[
+    str | None, typer.Option("--node", metavar="NODE", description="Select only the roles on this node.")
+]
 RoleOption = Annotated[
     str | None,
-    typer.Option("--role", metavar="ROLE", help="Select only this role, such as tier-executor or tier-executor-light."),
+    typer.Option(
+        "--role", metavar="ROLE", description="Select only this role, such as tier-executor or tier-executor-light."
+    ),
 ]
 QueueOption = Annotated[
     list[str] | None,
-    typer.Option("--queue", metavar="NAME", help="A task queue, or a pattern such as 'work.shop*'; repeatable."),
+    typer.Option("--queue", metavar="NAME", description="A task queue, or a pattern such as 'work.shop*'; repeatable."),
 ]
-WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", help="How long to wait for replies.")]
+WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", description="How long to wait for replies.")]
 
 
 def ping(
@@ -98,7 +102,7 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
 
 
 def drain(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node whose processes should stop.")],
+    node: Annotated[str, typer.Argument(metavar="NODE", description="The node whose processes should stop.")],
     role: RoleOption = None,
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,

@@ -21,7 +21,7 @@ from fogactors.tasks.payloads.served import FOLDER, backing_up
 
 def url(
     data: Annotated[
-        Path | None, typer.Option("--data", metavar="DIR", help="The data directory. Defaults to the project's.")
+        Path | None, typer.Option("--data", metavar="DIR", description="The data directory. Defaults to the project's.")
     ] = None,
     json: Json = False,
 ) -> None:
@@ -48,8 +48,8 @@ def url(
 
 
 def backup(
-    data: Annotated[Path, typer.Argument(metavar="DIR", help="The data directory of `fogactors up`.")],
-    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new directory, usable with `up --data`.")],
+    data: Annotated[Path, typer.Argument(metavar="DIR", description="The data directory of `fogactors up`.")],
+    target: Annotated[Path, typer.Argument(metavar="TARGET", description="A new directory, usable with `up --data`.")],
     json: Json = False,
 ) -> None:
     """Back up the data of `fogactors up`, even while it is running."""
@@ -68,7 +68,8 @@ def backup(
 
 def forget(
     service: Annotated[
-        str | None, typer.Argument(metavar="[SERVICE]", help="Use this service's instance instead of the project's.")
+        str | None,
+        typer.Argument(metavar="[SERVICE]", description="Use this service's instance instead of the project's."),
     ] = None,
     json: Json = False,
 ) -> None:

@@ -56,27 +56,35 @@ LAG_S: Final = 3.0
 """The timeout in seconds for `dlq list` to query the broker. The query only checks that the index is up to date."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]
-Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="The IDs of the dead letters to select.")]
-AllOption = Annotated[bool, typer.Option("--all", help="Select all dead letters in the parked state.")]
+Id = Annotated[str, typer.Argument(metavar="ID", description="The dead letter's ID. For a task, this is the task ID.")]
+Ids = Annotated[
+    list[str] | None, typer.Argument(metavar="[ID]...", description="The IDs of the dead letters to select.")
+]
+AllOption = Annotated[bool, typer.Option("--all", description="Select all dead letters in the parked state.")]
 ReasonFilter = Annotated[
     list[str] | None,
-    typer.Option("--reason", metavar="REASON", help=f"Filter by reason; repeatable: {', '.join(get_args(Reason))}."),
+    typer.Option(
+        "--reason", metavar="REASON", description=f"Filter by reason; repeatable: {', '.join(get_args(Reason))}."
+    ),
 ]
 TaskFilter = Annotated[
-    str | None, typer.Option("--task", metavar="NAME", help="Filter by task name, or by a pattern such as 'shop.*'.")
+    str | None,
+    typer.Option("--task", metavar="NAME", description="Filter by task name, or by a pattern such as 'shop.*'."),
 ]
-QueueFilter = Annotated[str | None, typer.Option("--queue", metavar="NAME", help="Filter by queue name or pattern.")]
+QueueFilter = Annotated[
+    str | None, typer.Option("--queue", metavar="NAME", description="Filter by queue name or pattern.")
+]
 OlderThan = Annotated[
-    str | None, typer.Option("--older-than", metavar="AGE", help="Filter by minimum age, such as 30s, 5m, 2h or 3d.")
+    str | None,
+    typer.Option("--older-than", metavar="AGE", description="Filter by minimum age, such as 30s, 5m, 2h or 3d."),
 ]
-NewerThan = Annotated[str | None, typer.Option("--newer-than", metavar="AGE", help="Filter by maximum age.")]
+NewerThan = Annotated[str | None, typer.Option("--newer-than", metavar="AGE", description="Filter by maximum age.")]
 State = Literal["parked", "replayed", "all"]
-StateFilter = Annotated[State, typer.Option("--state", help="Filter by state.")]
-Limit = Annotated[int | None, typer.Option("--limit", min=1, metavar="N", help="Select at most N, oldest first.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="List the selected dead letters without changing them.")]
+StateFilter = Annotated[State, typer.Option("--state", description="Filter by state.")]
+Limit = Annotated[int | None, typer.Option("--limit", ge=1, metavar="N", description="Select at most N, oldest first.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", description="List the selected dead letters without changing them.")]
 
-dlq = typer.Typer(help="List, show, replay, edit, purge and export dead letters.", no_args_is_help=True)
+dlq = typer.Typer(description="List, show, replay, edit, purge and export dead letters.", no_args_is_help=True)
 
 
 @dlq.command("list")
@@ -120,9 +128,9 @@ async def list_(
 async def show(
     context: typer.Context,
     id: Id,  # noqa: A002
-    raw: Annotated[bool, typer.Option("--raw", help="Print only the raw bytes of the body.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", description="Print only the raw bytes of the body.")] = False,
     history: Annotated[
-        bool, typer.Option("--history", help="Include the dead letter's history. This reads the whole stream.")
+        bool, typer.Option("--history", description="Include the dead letter's history. This reads the whole stream.")
     ] = False,
     site: AtSite = None,
     json: Json = False,
@@ -168,11 +176,14 @@ def replay(
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
     limit: Limit = None,
-    rate: Annotated[float, typer.Option(min=0, metavar="N", help="Replays per second; 0 means no limit.")] = 100.0,
+    rate: Annotated[
+        float, typer.Option(ge=0, metavar="N", description="Replays per second; 0 means no limit.")
+    ] = 100.0,
     again: Annotated[
         bool,
         typer.Option(
-            "--again", help="Include dead letters that were already replayed, and steps whose flows cannot be resumed."
+            "--again",
+            description="Include dead letters that were already replayed, and steps whose flows cannot be resumed.",
         ),
     ] = False,
     dry_run: DryRun = False,
@@ -203,10 +214,12 @@ def edit(
     args: ArgumentsJson = None,
     files: Annotated[
         list[str] | None,
-        typer.Option("--file", metavar="KEY=PATH", help="Set a File or bytes argument to a file; repeatable."),
+        typer.Option("--file", metavar="KEY=PATH", description="Set a File or bytes argument to a file; repeatable."),
     ] = None,
-    unset: Annotated[list[str] | None, typer.Option(metavar="KEY", help="Remove an argument; repeatable.")] = None,
-    replay: Annotated[bool, typer.Option("--replay", help="Replay the task after editing it.")] = False,
+    unset: Annotated[
+        list[str] | None, typer.Option(metavar="KEY", description="Remove an argument; repeatable.")
+    ] = None,
+    replay: Annotated[bool, typer.Option("--replay", description="Replay the task after editing it.")] = False,
     service: ServiceTarget = None,
     imports: Imports = None,
     json: Json = False,
@@ -254,7 +267,7 @@ def purge(
     newer_than: NewerThan = None,
     state: StateFilter = "parked",
     limit: Limit = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", description="Do not ask for confirmation.")] = False,
     dry_run: DryRun = False,
     site: AtSite = None,
     json: Json = False,

@@ -19,7 +19,7 @@ from fogactors.wire.ids import FLOW, node_of
 
 EXIT_NOT_RESUMED: Final = 1
 
-flow = typer.Typer(help="List, show and resume flows.", no_args_is_help=True)
+flow = typer.Typer(description="List, show and resume flows.", no_args_is_help=True)
 
 
 def _flow_id(text: str) -> str:
@@ -30,13 +30,15 @@ def _flow_id(text: str) -> str:
     raise typer.BadParameter(f"expected the ID of a flow, which ends with {FLOW}, not {text!r}")
 
 
-Id = Annotated[str, typer.Argument(metavar="ID", callback=_flow_id, help=f"The flow's ID, which ends with {FLOW}.")]
+Id = Annotated[
+    str, typer.Argument(metavar="ID", callback=_flow_id, description=f"The flow's ID, which ends with {FLOW}.")
+]
 
 
 @flow.command("list")
 @in_loop
 async def list_(
-    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most N flows.")] = 50,
+    limit: Annotated[int, typer.Option("--limit", ge=1, metavar="N", description="List at most N flows.")] = 50,
     json: Json = False,
 ) -> None:
     """List the unfinished flows, largest first. To cancel one, run `fogactors task cancel ID`."""
@@ -57,7 +59,7 @@ async def list_(
 @in_loop
 async def show(
     flow_id: Id,
-    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Show at most N failed steps.")] = 20,
+    limit: Annotated[int, typer.Option("--limit", ge=1, metavar="N", description="Show at most N failed steps.")] = 20,
     json: Json = False,
 ) -> None:
     """Show a flow's state, the number of steps in each state, and the errors of its failed steps."""

@@ -12,7 +12,7 @@ from fogactors.runtime.connect import connect
 from fogactors.util.text import printable
 from fogactors.wire.messages import CommandOutput
 
-AtSite = Annotated[str | None, typer.Option("--site", metavar="NAME", help="Run this command at an edge site.")]
+AtSite = Annotated[str | None, typer.Option("--site", metavar="NAME", description="Run this command at an edge site.")]
 
 
 async def run_at_site(context: typer.Context, site: str) -> int:

@@ -124,7 +124,7 @@ def _load(name: str) -> TyperCommand | TyperGroup:
 app = typer.Typer(
     name="fogactors",
     cls=_LazyGroup,
-    help="Run tasks and event-driven actors on fog and edge machines without losing work.",
+    description="Run tasks and event-driven actors on fog and edge machines without losing work.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -143,11 +143,12 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def options(
     config: Annotated[
-        Path | None, typer.Option("--config", "-c", metavar="FILE", help="Use this file instead of ./actors.toml.")
+        Path | None,
+        typer.Option("--config", "-c", metavar="FILE", description="Use this file instead of ./actors.toml."),
     ] = None,
-    debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks, and let profilers attach.")] = False,
+    debug: Annotated[bool, typer.Option("--debug", description="Show tracebacks, and let profilers attach.")] = False,
     show_version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
+        bool, typer.Option("--version", callback=_version, is_eager=True, description="Print the version and exit.")
     ] = False,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:

@@ -35,12 +35,15 @@ RunStep = Callable[[MigrationStep], Awaitable[MigrationProgress]]
 
 @in_loop
 async def migrate(
-    to: Annotated[str, typer.Option("--to", metavar="URL", help="The new RabbitMQ, amqp://user:password@host/vhost.")],
+    to: Annotated[
+        str, typer.Option("--to", metavar="URL", description="The new RabbitMQ, amqp://user:password@host/vhost.")
+    ],
     store: Annotated[
-        str | None, typer.Option("--store", metavar="URL", help="The new Redis, redis://user:password@host/0.")
+        str | None, typer.Option("--store", metavar="URL", description="The new Redis, redis://user:password@host/0.")
     ] = None,
     data: Annotated[
-        Path | None, typer.Option("--data", metavar="DIR", help="The source directory. Defaults to the project's data.")
+        Path | None,
+        typer.Option("--data", metavar="DIR", description="The source directory. Defaults to the project's data."),
     ] = None,
     json: Json = False,
 ) -> int:

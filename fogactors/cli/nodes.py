@@ -58,8 +58,10 @@ async def _list(json: bool) -> int:
 @nodes.command()
 @in_loop
 async def forget(
-    names: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="The names of lost nodes.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Forget all lost nodes.")] = False,
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[NODE]...", description="The names of lost nodes.")
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", description="Forget all lost nodes.")] = False,
     json: Json = False,
 ) -> int:
     """Stop reporting lost nodes or sites.

@@ -13,9 +13,12 @@ from fogactors.ops.probe import TIMEOUT_S, ask, lines
 
 def probe(
     question: Annotated[
-        Literal["livez", "startupz", "readyz"], typer.Argument(help="The check to run: liveness, startup or readiness.")
+        Literal["livez", "startupz", "readyz"],
+        typer.Argument(description="The check to run: liveness, startup or readiness."),
     ],
-    timeout: Annotated[float, typer.Option("--timeout", metavar="SECONDS", help="How long to wait.")] = TIMEOUT_S,
+    timeout: Annotated[
+        float, typer.Option("--timeout", metavar="SECONDS", description="How long to wait.")
+    ] = TIMEOUT_S,
     json: Json = False,
 ) -> None:
     """Check the health of a process on this machine.

@@ -23,9 +23,9 @@ COLUMNS: Final = ("ready", "held", "delayed", "consumers", "in/s", "out/s", "old
 @in_loop
 async def queues(
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Queue names, or patterns such as 'work.*'.")
+        list[str] | None, typer.Argument(metavar="[NAME]...", description="Queue names, or patterns such as 'work.*'.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Include idle queues.")] = False,
+    everything: Annotated[bool, typer.Option("--all", description="Include idle queues.")] = False,
     json: Json = False,
 ) -> int:
     """Show queue lengths, consumers, rates and wait times.

@@ -18,15 +18,17 @@ from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 
-schedule = typer.Typer(help="List, run, pause, resume and remove schedules.", no_args_is_help=True)
+schedule = typer.Typer(description="List, run, pause, resume and remove schedules.", no_args_is_help=True)
 
-Id = Annotated[str, typer.Argument(metavar="SERVICE/NAME", help="The schedule, such as shop/report.")]
+Id = Annotated[str, typer.Argument(metavar="SERVICE/NAME", description="The schedule, such as shop/report.")]
 
 
 @schedule.command("list")
 @in_loop
 async def list_(
-    service: Annotated[str, typer.Argument(metavar="[SERVICE]", help="List only this service's schedules.")] = "",
+    service: Annotated[
+        str, typer.Argument(metavar="[SERVICE]", description="List only this service's schedules.")
+    ] = "",
     json: Json = False,
 ) -> None:
     """List the schedules with their next and last runs."""

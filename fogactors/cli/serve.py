@@ -32,15 +32,21 @@ def _parse_memory(text: str) -> int:
 
 Tier = Annotated[
     list[str] | None,
-    typer.Option("--tier", "-t", metavar="TIER", help="Use the size of this tier instead of the size of the machine."),
+    typer.Option(
+        "--tier", "-t", metavar="TIER", description="Use the size of this tier instead of the size of the machine."
+    ),
 ]
 Labels = Annotated[
     list[str] | None,
-    typer.Option("--label", "-l", metavar="LABEL", help="Also run the tasks defined with on=LABEL. Can be repeated."),
+    typer.Option(
+        "--label", "-l", metavar="LABEL", description="Also run the tasks defined with on=LABEL. Can be repeated."
+    ),
 ]
 Cpu = Annotated[
     float | None,
-    typer.Option("--cpu", metavar="CORES", min=0.001, max=65_536, help="The cores for tasks; by default all of them."),
+    typer.Option(
+        "--cpu", metavar="CORES", ge=0.001, le=65_536, description="The cores for tasks; by default all of them."
+    ),
 ]
 _MEMORY: Any = {
     "metavar": "MIB",
@@ -55,24 +61,25 @@ Concurrency = Annotated[
     typer.Option(
         "--concurrency",
         "-n",
-        min=1,
-        max=MAX_SLOTS,
-        help="The number of concurrent tasks that declare no CPU or memory; by default 8 per core.",
+        ge=1,
+        le=MAX_SLOTS,
+        description="The number of concurrent tasks that declare no CPU or memory; by default 8 per core.",
     ),
 ]
 Processes = Annotated[
     int | None,
     typer.Option(
-        "--processes", "-p", min=1, max=MAX_PROCESSES, help="The number of worker processes; usually one per core."
+        "--processes", "-p", ge=1, le=MAX_PROCESSES, description="The number of worker processes; usually one per core."
     ),
 ]
 Reload = Annotated[
-    bool, typer.Option("--reload", help="Restart when a Python file or the configuration changes; for development.")
+    bool,
+    typer.Option("--reload", description="Restart when a Python file or the configuration changes; for development."),
 ]
 
 
 def run(
-    role: Annotated[str, typer.Argument(metavar="ROLE", help=f"One of: {', '.join(ROLES)}.")],
+    role: Annotated[str, typer.Argument(metavar="ROLE", description=f"One of: {', '.join(ROLES)}.")],
     tier: Tier = None,
     cpu: Cpu = None,
     memory: Memory = None,
@@ -97,7 +104,7 @@ def run(
 
 def worker(
     service: Annotated[
-        str | None, typer.Argument(metavar="[MODULE:NAME]", help="The service, such as shop.jobs:shop.")
+        str | None, typer.Argument(metavar="[MODULE:NAME]", description="The service, such as shop.jobs:shop.")
     ] = None,
     tier: Tier = None,
     cpu: Cpu = None,
@@ -125,7 +132,9 @@ def worker(
 def up(
     services: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[MODULE:NAME]...", help="Also run workers for these services, such as shop.jobs:shop."),
+        typer.Argument(
+            metavar="[MODULE:NAME]...", description="Also run workers for these services, such as shop.jobs:shop."
+        ),
     ] = None,
     tier: Tier = None,
     cpu: Cpu = None,
@@ -136,30 +145,41 @@ def up(
     imports: Imports = None,
     data: Annotated[
         Path | None,
-        typer.Option("--data", metavar="DIR", help="The data directory. Defaults to the project's previous one."),
+        typer.Option(
+            "--data", metavar="DIR", description="The data directory. Defaults to the project's previous one."
+        ),
     ] = None,
-    memory: Annotated[bool, typer.Option("--memory", help="Keep all data in memory; it is lost on exit.")] = False,
+    memory: Annotated[
+        bool, typer.Option("--memory", description="Keep all data in memory; it is lost on exit.")
+    ] = False,
     sync: Annotated[
-        Sync, typer.Option("--sync", help="Data survives a power failure with `full`, and a crash with `normal`.")
+        Sync,
+        typer.Option("--sync", description="Data survives a power failure with `full`, and a crash with `normal`."),
     ] = "full",
     listen: Annotated[
         str | None,
-        typer.Option("--listen", metavar="HOST:PORT", help="The broker address. Defaults to a port on 127.0.0.1."),
+        typer.Option(
+            "--listen", metavar="HOST:PORT", description="The broker address. Defaults to a port on 127.0.0.1."
+        ),
     ] = None,
     join: Annotated[
         str | None,
-        typer.Option("--join", metavar="TOKEN", help="Run as an edge site, with a token from `site add` or its file."),
+        typer.Option(
+            "--join", metavar="TOKEN", description="Run as an edge site, with a token from `site add` or its file."
+        ),
     ] = None,
     releases: Annotated[
         str | None,
-        typer.Option("--releases", metavar="DIR", help="Accept releases from the center, and store them in DIR."),
+        typer.Option(
+            "--releases", metavar="DIR", description="Accept releases from the center, and store them in DIR."
+        ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="The node name. Defaults to the host name.")
+        str | None, typer.Option("--name", metavar="NAME", description="The node name. Defaults to the host name.")
     ] = None,
     reload: Reload = False,
     service_file: Annotated[
-        bool, typer.Option(OPTION, help="Print a systemd unit file that runs this command, and exit.")
+        bool, typer.Option(OPTION, description="Print a systemd unit file that runs this command, and exit.")
     ] = False,
     celery: CeleryApp = None,
     queues: Queues = None,

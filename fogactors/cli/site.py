@@ -31,9 +31,9 @@ from fogactors.wire.messages import NodeState, SiteReport
 from fogactors.wire.releases import ReleaseOrder
 from fogactors.wire.url import join_address
 
-site = typer.Typer(help="Enroll, update, revoke and inspect edge sites.", no_args_is_help=True)
+site = typer.Typer(description="Enroll, update, revoke and inspect edge sites.", no_args_is_help=True)
 
-Name = Annotated[str, typer.Argument(help="The name of the site.")]
+Name = Annotated[str, typer.Argument(description="The name of the site.")]
 
 
 class _SiteView(NamedTuple):
@@ -45,7 +45,7 @@ class _SiteView(NamedTuple):
 
 
 def _repeated(option: str, metavar: str, text: str) -> Any:
-    return typer.Option(option, metavar=metavar, help=f"{text} Can be repeated.")
+    return typer.Option(option, metavar=metavar, description=f"{text} Can be repeated.")
 
 
 Runs = Annotated[list[str] | None, _repeated("--runs", "SERVICE", "Let the site receive this service's tasks.")]
@@ -55,16 +55,16 @@ Labels = Annotated[list[str] | None, _repeated("--label", "LABEL", "Let `submit_
 MaxRate = Annotated[
     int | None,
     typer.Option(
-        "--max-rate", min=1, metavar="N", help=f"Maximum messages per second. Defaults to {DEFAULT_MAX_RATE}."
+        "--max-rate", ge=1, metavar="N", description=f"Maximum messages per second. Defaults to {DEFAULT_MAX_RATE}."
     ),
 ]
 MaxUpload = Annotated[
     float | None,
     typer.Option(
         "--max-upload-mb",
-        min=0.01,
+        ge=0.01,
         metavar="MIB",
-        help=f"Maximum MiB per second. Defaults to {DEFAULT_MAX_UPLOAD_MB:g}.",
+        description=f"Maximum MiB per second. Defaults to {DEFAULT_MAX_UPLOAD_MB:g}.",
     ),
 ]
 Addresses = Annotated[

@@ -31,31 +31,37 @@ TIMEOUT_S: Final = 120.0
 REPEAT_S: Final = 10.0
 """The minimum interval between progress lines for the same stage of a site, in seconds."""
 
-Sites = Annotated[list[str] | None, typer.Option("--site", metavar="NAME", help="Select a site. Can be repeated.")]
-Labeled = Annotated[
-    list[str] | None, typer.Option("--label", metavar="LABEL", help="Select the sites with a label. Can be repeated.")
+Sites = Annotated[
+    list[str] | None, typer.Option("--site", metavar="NAME", description="Select a site. Can be repeated.")
 ]
-AllSites = Annotated[bool, typer.Option("--all", help="Select all sites.")]
+Labeled = Annotated[
+    list[str] | None,
+    typer.Option("--label", metavar="LABEL", description="Select the sites with a label. Can be repeated."),
+]
+AllSites = Annotated[bool, typer.Option("--all", description="Select all sites.")]
 Timeout = Annotated[
     float,
-    typer.Option("--timeout", metavar="SECONDS", min=1, max=86_400, help="The import timeout and startup timeout."),
+    typer.Option(
+        "--timeout", metavar="SECONDS", ge=1, le=86_400, description="The import timeout and startup timeout."
+    ),
 ]
 
 
 @in_loop
 async def deploy(
     wheels: Annotated[
-        list[Path], typer.Argument(metavar="WHEEL...", help="The application's wheel, and any of its dependencies.")
+        list[Path],
+        typer.Argument(metavar="WHEEL...", description="The application's wheel, and any of its dependencies."),
     ],
     files: Annotated[
         list[Path] | None,
-        typer.Option("--file", metavar="PATH", help="Include a file for `release_file`. Can be repeated."),
+        typer.Option("--file", metavar="PATH", description="Include a file for `release_file`. Can be repeated."),
     ] = None,
     names: Sites = None,
     labels: Labeled = None,
     everything: AllSites = False,
     batch_size: Annotated[
-        int, typer.Option("--batch-size", metavar="N", min=1, help="After the first site, update N at a time.")
+        int, typer.Option("--batch-size", metavar="N", ge=1, description="After the first site, update N at a time.")
     ] = 10,
     timeout_s: Timeout = TIMEOUT_S,
     json: Json = False,

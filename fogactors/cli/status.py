@@ -35,7 +35,9 @@ WATCH_S: Final = 2.0
 @in_loop
 async def status(
     context: typer.Context,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until interrupted.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", description="Refresh every 2 seconds until interrupted.")
+    ] = False,
     site: AtSite = None,
     json: Json = False,
 ) -> int:

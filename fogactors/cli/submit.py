@@ -55,27 +55,30 @@ EXIT_FAILED = 1
 
 
 def submit(
-    name: Annotated[str, typer.Argument(metavar="TASK", help="The task's name, e.g. package.module.function.")],
+    name: Annotated[str, typer.Argument(metavar="TASK", description="The task's name, e.g. package.module.function.")],
     arguments: Arguments = None,
     args: ArgumentsJson = None,
     files: Annotated[
         list[str] | None,
-        typer.Option("--file", metavar="KEY=PATH", help="Pass a file as a File or bytes argument; repeatable."),
+        typer.Option("--file", metavar="KEY=PATH", description="Pass a file as a File or bytes argument; repeatable."),
     ] = None,
     save: Annotated[
         str | None,
-        typer.Option(metavar="PATH", help="Save the result to PATH, which is a directory for a list of files."),
+        typer.Option(metavar="PATH", description="Save the result to PATH, which is a directory for a list of files."),
     ] = None,
     imports: Imports = None,
     service: ServiceTarget = None,
-    priority: Annotated[Priority | None, typer.Option(help="Override the task's priority.")] = None,
-    tier: Annotated[str | None, typer.Option(help="Run the task in this tier from actors.toml.")] = None,
-    on: Annotated[str | None, typer.Option(metavar="LABEL", help="Run a service's task on this label or node.")] = None,
-    key: Annotated[
-        str | None, typer.Option(metavar="KEY", help="An idempotency key. Reusing it does not create a second task.")
+    priority: Annotated[Priority | None, typer.Option(description="Override the task's priority.")] = None,
+    tier: Annotated[str | None, typer.Option(description="Run the task in this tier from actors.toml.")] = None,
+    on: Annotated[
+        str | None, typer.Option(metavar="LABEL", description="Run a service's task on this label or node.")
     ] = None,
-    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the result.")] = 60.0,
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Print the task ID without waiting.")] = False,
+    key: Annotated[
+        str | None,
+        typer.Option(metavar="KEY", description="An idempotency key. Reusing it does not create a second task."),
+    ] = None,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", description="How long to wait for the result.")] = 60.0,
+    no_wait: Annotated[bool, typer.Option("--no-wait", description="Print the task ID without waiting.")] = False,
     json: Json = False,
 ) -> None:
     """Submit a task and print its result.

@@ -57,9 +57,9 @@ STACK_WAIT_S: Final = 3.0
 CONCURRENCY: Final = 100
 """The number of tasks to cancel concurrently. Each cancellation may wait up to one second for an executor's reply."""
 
-task = typer.Typer(help="List, inspect and cancel tasks.", no_args_is_help=True)
+task = typer.Typer(description="List, inspect and cancel tasks.", no_args_is_help=True)
 
-TaskId = Annotated[str, typer.Argument(metavar="ID", help="The ID of a task.")]
+TaskId = Annotated[str, typer.Argument(metavar="ID", description="The ID of a task.")]
 
 
 @task.command("list")
@@ -69,19 +69,23 @@ async def list_tasks(
     words: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[WORD]...", help="Search IDs, names, arguments and errors, as in order-7 or cents=1250."
+            metavar="[WORD]...", description="Search IDs, names, arguments and errors, as in order-7 or cents=1250."
         ),
     ] = None,
-    state: Annotated[str, typer.Option("--state", metavar="STATE", help="Search for this state, such as failed.")] = "",
+    state: Annotated[
+        str, typer.Option("--state", metavar="STATE", description="Search for this state, such as failed.")
+    ] = "",
     name: Annotated[
-        str, typer.Option("--name", metavar="PATTERN", help="Search for task names such as 'shop.*'.")
+        str, typer.Option("--name", metavar="PATTERN", description="Search for task names such as 'shop.*'.")
     ] = "",
     since: Annotated[
-        str, typer.Option("--since", metavar="TIME", help="Only tasks since this age or date, such as 2h.")
+        str, typer.Option("--since", metavar="TIME", description="Only tasks since this age or date, such as 2h.")
     ] = "",
-    until: Annotated[str, typer.Option("--until", metavar="TIME", help="Only tasks until this age or date.")] = "",
+    until: Annotated[
+        str, typer.Option("--until", metavar="TIME", description="Only tasks until this age or date.")
+    ] = "",
     limit: Annotated[
-        int, typer.Option("--limit", "-n", min=1, max=MAX_LIMIT, help="The maximum number of tasks to list.")
+        int, typer.Option("--limit", "-n", ge=1, le=MAX_LIMIT, description="The maximum number of tasks to list.")
     ] = ROWS,
     site: AtSite = None,
     json: Json = False,
@@ -190,7 +194,7 @@ async def _tracker() -> AsyncGenerator[Tracker]:
 @in_loop
 async def show_status(
     context: typer.Context,
-    id: Annotated[str, typer.Argument(metavar="ID", help="The ID of a task or flow.")],  # noqa: A002
+    id: Annotated[str, typer.Argument(metavar="ID", description="The ID of a task or flow.")],  # noqa: A002
     site: AtSite = None,
     json: Json = False,
 ) -> int:
@@ -350,7 +354,9 @@ class _OutputReader:
 async def logs(
     context: typer.Context,
     id: TaskId,  # noqa: A002
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new output until the task finishes.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", description="Print new output until the task finishes.")
+    ] = False,
     site: AtSite = None,
     json: Json = False,
 ) -> int:
@@ -477,7 +483,7 @@ async def _explain_missing_stack(clients: Clients, task_id: str) -> str:
 @task.command()
 @in_loop
 async def cancel(
-    ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The IDs of the tasks to cancel.")],
+    ids: Annotated[list[str], typer.Argument(metavar="ID...", description="The IDs of the tasks to cancel.")],
     json: Json = False,
 ) -> int:
     """Cancel queued or running tasks.
@@ -520,12 +526,13 @@ def _describe_cancellation(cancellation: Cancellation) -> str:
 @task.command()
 def purge(
     queues: Annotated[
-        list[str], typer.Argument(metavar="QUEUE...", help="Queue names, or patterns such as 'work.shop.*'.")
+        list[str], typer.Argument(metavar="QUEUE...", description="Queue names, or patterns such as 'work.shop.*'.")
     ],
     name: Annotated[
-        str, typer.Option("--name", metavar="PATTERN", help="Only tasks with this name, according to the history.")
+        str,
+        typer.Option("--name", metavar="PATTERN", description="Only tasks with this name, according to the history."),
     ] = "",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", description="Do not ask for confirmation.")] = False,
     json: Json = False,
 ) -> None:
     """Cancel the queued and delayed tasks in the specified queues.

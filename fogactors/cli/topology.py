@@ -30,7 +30,9 @@ from fogactors.wire.topology import Binding, Queue
 
 EXIT_DIFFERENT = 2
 
-topology = typer.Typer(help="Show, apply, compare and export exchanges, queues and policies.", no_args_is_help=True)
+topology = typer.Typer(
+    description="Show, apply, compare and export exchanges, queues and policies.", no_args_is_help=True
+)
 
 
 @topology.command()
@@ -83,7 +85,7 @@ def _policy_table(queues: Sequence[Queue]) -> PlainTable:
 @topology.command()
 @in_loop
 async def apply(
-    create_vhost: Annotated[bool, typer.Option("--create-vhost", help="Create the virtual host first.")] = False,
+    create_vhost: Annotated[bool, typer.Option("--create-vhost", description="Create the virtual host first.")] = False,
     json: Json = False,
 ) -> int:
     """Create missing exchanges, queues and bindings on the broker, and update its policies.
@@ -123,7 +125,7 @@ def _count(wanted: Topology) -> str:
 def export(
     out: OutFile = None,
     no_users: Annotated[
-        bool, typer.Option("--no-users", help="Omit users and permissions, for import into an existing broker.")
+        bool, typer.Option("--no-users", description="Omit users and permissions, for import into an existing broker.")
     ] = False,
 ) -> None:
     """Print a definitions.json file for the broker to load. By default, it includes users and password hashes."""

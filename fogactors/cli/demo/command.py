@@ -28,15 +28,15 @@ MAX_ROW_BYTES: Final = 1 << 20
 
 InputPath = Annotated[
     Path | None,
-    typer.Argument(metavar="[PATH]", help="The input directory; defaults to a sample of the standard library."),
+    typer.Argument(metavar="[PATH]", description="The input directory; defaults to a sample of the standard library."),
 ]
 Out = Annotated[
-    Path | None, typer.Option("--out", "-o", metavar="FILE", help="Write each task's result as a line of JSON.")
+    Path | None, typer.Option("--out", "-o", metavar="FILE", description="Write each task's result as a line of JSON.")
 ]
-Limit = Annotated[int | None, typer.Option(min=1, metavar="N", help="Process at most N files.")]
-Keep = Annotated[bool, typer.Option("--keep", help="Keep the system and its console running until Ctrl-C.")]
-NoFaults = Annotated[bool, typer.Option("--no-faults", help="Do not kill processes or submit a bad input.")]
-NoLive = Annotated[bool, typer.Option("--no-live", help="Print plain lines, even on a terminal.")]
+Limit = Annotated[int | None, typer.Option(ge=1, metavar="N", description="Process at most N files.")]
+Keep = Annotated[bool, typer.Option("--keep", description="Keep the system and its console running until Ctrl-C.")]
+NoFaults = Annotated[bool, typer.Option("--no-faults", description="Do not kill processes or submit a bad input.")]
+NoLive = Annotated[bool, typer.Option("--no-live", description="Print plain lines, even on a terminal.")]
 
 
 def demo(
@@ -46,14 +46,19 @@ def demo(
     keep: Keep = False,
     no_faults: NoFaults = False,
     amqp: Annotated[
-        str | None, typer.Option("--amqp", metavar="URL", help="Use this RabbitMQ instead of the embedded servers.")
+        str | None,
+        typer.Option("--amqp", metavar="URL", description="Use this RabbitMQ instead of the embedded servers."),
     ] = None,
-    redis: Annotated[str | None, typer.Option("--redis", metavar="URL", help="The Redis to use with --amqp.")] = None,
+    redis: Annotated[
+        str | None, typer.Option("--redis", metavar="URL", description="The Redis to use with --amqp.")
+    ] = None,
     no_workers: Annotated[
         bool,
         typer.Option(
             "--no-workers",
-            help="Only submit the job to the configured deployment, whose workers must import fogactors.cli.demo.work.",
+            description=(
+                "Only submit the job to the configured deployment, whose workers must import fogactors.cli.demo.work."
+            ),
         ),
     ] = False,
     no_live: NoLive = False,
@@ -98,7 +103,7 @@ def _has_other_data(path: Path) -> bool:
     try:
         with path.open("rb") as file:
             row = msgspec.json.decode(file.readline(MAX_ROW_BYTES), type=dict[str, object])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return True
     return not row.keys() >= {"path", "kind", "tier", "check"}
 

@@ -22,7 +22,8 @@ _REDIS_UP_S: Final = 120.0
 
 def backup(
     out: Annotated[
-        Path | None, typer.Option("--out", "-o", metavar="FOLDER", help="Directory to create. Default: backups/<time>.")
+        Path | None,
+        typer.Option("--out", "-o", metavar="FOLDER", description="Directory to create. Default: backups/<time>."),
     ] = None,
     stack: StackName = "fog",
     json: Json = False,
@@ -47,9 +48,9 @@ def backup(
 
 
 def restore(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Directory created by `backup`.")],
-    yes: Annotated[bool, typer.Option("--yes", help="Confirm replacing the current Redis data.")] = False,
-    only: Annotated[Literal["redis", "rabbitmq"] | None, typer.Option(help="Restore only this server.")] = None,
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", description="Directory created by `backup`.")],
+    yes: Annotated[bool, typer.Option("--yes", description="Confirm replacing the current Redis data.")] = False,
+    only: Annotated[Literal["redis", "rabbitmq"] | None, typer.Option(description="Restore only this server.")] = None,
     stack: StackName = "fog",
     json: Json = False,
 ) -> None:

@@ -18,7 +18,7 @@ _PANELS: Final = {
     "Set up": (build, secrets, certs, label, doctor, path),
 }
 
-deploy = typer.Typer(help="Deploy your application to Docker Swarm, and manage it there.", no_args_is_help=True)
+deploy = typer.Typer(description="Deploy your application to Docker Swarm, and manage it there.", no_args_is_help=True)
 for panel, commands in _PANELS.items():
     for command in commands:
         deploy.command(rich_help_panel=panel)(command)

@@ -17,24 +17,27 @@ from fogactors.errors import ConfigError
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.util.text import printable
 
-EnvFile = Annotated[Path, typer.Option("--env", metavar="FILE", help="File with the stack's variables and passwords.")]
-StackName = Annotated[str, typer.Option("--stack", metavar="NAME", help="Name of the stack in Docker.")]
+EnvFile = Annotated[
+    Path, typer.Option("--env", metavar="FILE", description="File with the stack's variables and passwords.")
+]
+StackName = Annotated[str, typer.Option("--stack", metavar="NAME", description="Name of the stack in Docker.")]
 CertsFolder = Annotated[
-    Path, typer.Option("--certs", metavar="FOLDER", help="Directory of the CA and server certificate.")
+    Path, typer.Option("--certs", metavar="FOLDER", description="Directory of the CA and server certificate.")
 ]
 OverrideFile = Annotated[
-    Path | None, typer.Option("--override", metavar="FILE", help="Use this file instead of ./stack.override.yml.")
+    Path | None,
+    typer.Option("--override", metavar="FILE", description="Use this file instead of ./stack.override.yml."),
 ]
 Platform = Annotated[
     str | None,
     typer.Option(
-        "--platform", metavar="NAME", help="Build for this platform, e.g. linux/arm64. Default: FOG_PLATFORM."
+        "--platform", metavar="NAME", description="Build for this platform, e.g. linux/arm64. Default: FOG_PLATFORM."
     ),
 ]
 Wait = Annotated[
     float,
     typer.Option(
-        "--wait", metavar="SECONDS", min=0, help="How long to wait for each step. 0 skips waiting and checks."
+        "--wait", metavar="SECONDS", ge=0, description="How long to wait for each step. 0 skips waiting and checks."
     ),
 ]
 

@@ -30,11 +30,13 @@ _BUILT_IN_TASKS: Final = ("celery.", "fogactors.")
 
 def init(
     service: Annotated[
-        str | None, typer.Argument(metavar="[MODULE:NAME]", help="The service, such as shop.jobs:shop.")
+        str | None, typer.Argument(metavar="[MODULE:NAME]", description="The service, such as shop.jobs:shop.")
     ] = None,
     registry: Annotated[
         str | None,
-        typer.Option(metavar="PREFIX", help="Where to push the images, e.g. registry.local:5000. One host needs none."),
+        typer.Option(
+            metavar="PREFIX", description="Where to push the images, e.g. registry.local:5000. One host needs none."
+        ),
     ] = None,
     celery: CeleryApp = None,
     queues: Queues = None,

@@ -63,9 +63,11 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
 
 
 def execute(
-    arguments: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="A fogactors command, e.g. dlq list.")],
+    arguments: Annotated[
+        list[str], typer.Argument(metavar="COMMAND...", description="A fogactors command, e.g. dlq list.")
+    ],
     user: Annotated[
-        str, typer.Option("--user", metavar="NAME", help="The user to log in as, e.g. admin.")
+        str, typer.Option("--user", metavar="NAME", description="The user to log in as, e.g. admin.")
     ] = "operator",
     stack: StackName = "fog",
 ) -> None:
@@ -81,12 +83,20 @@ def execute(
 
 def logs(
     services: Annotated[
-        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Services to show in turn. Defaults to all.")
+        list[str] | None,
+        typer.Argument(metavar="[SERVICE]...", description="Services to show in turn. Defaults to all."),
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines. Requires one SERVICE.")] = False,
-    tail: Annotated[int, typer.Option("--tail", min=0, metavar="LINES", help="Lines to show per container.")] = 100,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", description="Stream new lines. Requires one SERVICE.")
+    ] = False,
+    tail: Annotated[
+        int, typer.Option("--tail", ge=0, metavar="LINES", description="Lines to show per container.")
+    ] = 100,
     since: Annotated[
-        str, typer.Option("--since", metavar="TIME", help="Show logs since this time, e.g. 10m or 2026-05-01T12:00:00.")
+        str,
+        typer.Option(
+            "--since", metavar="TIME", description="Show logs since this time, e.g. 10m or 2026-05-01T12:00:00."
+        ),
     ] = "",
     stack: StackName = "fog",
 ) -> None:

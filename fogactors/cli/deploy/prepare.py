@@ -47,12 +47,12 @@ _BUNDLED_FILES: Final = {
 
 
 def build(
-    push: Annotated[bool, typer.Option("--push", help="Push the images to FOG_REGISTRY.")] = False,
+    push: Annotated[bool, typer.Option("--push", description="Push the images to FOG_REGISTRY.")] = False,
     platform: Platform = None,
     options: Annotated[
-        str, typer.Option("--options", metavar="TEXT", help="Options for `docker build`, e.g. '--no-cache'.")
+        str, typer.Option("--options", metavar="TEXT", description="Options for `docker build`, e.g. '--no-cache'.")
     ] = "",
-    servers: Annotated[bool, typer.Option(help="Also build the RabbitMQ and Redis images.")] = True,
+    servers: Annotated[bool, typer.Option(description="Also build the RabbitMQ and Redis images.")] = True,
     env: EnvFile = ENV,
     json: Json = False,
 ) -> None:
@@ -72,7 +72,8 @@ def build(
 
 def path(
     name: Annotated[
-        Literal["stack", "images", "settings", "alerts", "dashboard", "chart"], typer.Argument(help="The file to find.")
+        Literal["stack", "images", "settings", "alerts", "dashboard", "chart"],
+        typer.Argument(description="The file to find."),
     ],
 ) -> None:
     """Print the path of a bundled file, such as the stack file, the Prometheus alerts or the Helm chart."""
@@ -84,7 +85,9 @@ def secrets(
     stack: StackName = "fog",
     renew: Annotated[
         list[str] | None,
-        typer.Option("--renew", metavar="NAME", help="Password to regenerate, e.g. MQ_ADMIN_PASS. Can be repeated."),
+        typer.Option(
+            "--renew", metavar="NAME", description="Password to regenerate, e.g. MQ_ADMIN_PASS. Can be repeated."
+        ),
     ] = None,
     json: Json = False,
 ) -> None:
@@ -119,14 +122,21 @@ def certs(
     host: Annotated[
         list[str] | None,
         typer.Option(
-            "--host", metavar="NAME", help="Additional server hostname or address, e.g. 10.0.0.11. Can be repeated."
+            "--host",
+            metavar="NAME",
+            description="Additional server hostname or address, e.g. 10.0.0.11. Can be repeated.",
         ),
     ] = None,
     days: Annotated[
-        int, typer.Option("--days", min=1, max=3650, help="Number of days for which the server certificate is valid.")
+        int,
+        typer.Option("--days", ge=1, le=3650, description="Number of days for which the server certificate is valid."),
     ] = SERVER_DAYS,
-    renew: Annotated[bool, typer.Option("--renew", help="Issue a new server certificate from the same CA.")] = False,
-    renew_ca: Annotated[bool, typer.Option("--renew-ca", help="Replace the CA and the server certificate.")] = False,
+    renew: Annotated[
+        bool, typer.Option("--renew", description="Issue a new server certificate from the same CA.")
+    ] = False,
+    renew_ca: Annotated[
+        bool, typer.Option("--renew-ca", description="Replace the CA and the server certificate.")
+    ] = False,
     json: Json = False,
 ) -> None:
     """Create a private CA and a server certificate for FOG_TLS=on, or renew a certificate that is about to expire.
@@ -143,13 +153,17 @@ def certs(
 
 
 def label(
-    master: Annotated[str, typer.Option("--manager-master", metavar="NODE", help="Node for rabbitmq1 and Redis.")] = "",
-    rep1: Annotated[str, typer.Option("--manager-rep1", metavar="NODE", help="Node for rabbitmq2.")] = "",
-    rep2: Annotated[str, typer.Option("--manager-rep2", metavar="NODE", help="Node for rabbitmq3.")] = "",
-    worker1: Annotated[str, typer.Option("--worker1", metavar="NODE", help="Node for the light tier.")] = "",
-    worker2: Annotated[str, typer.Option("--worker2", metavar="NODE", help="Node for medium and heavy tiers.")] = "",
+    master: Annotated[
+        str, typer.Option("--manager-master", metavar="NODE", description="Node for rabbitmq1 and Redis.")
+    ] = "",
+    rep1: Annotated[str, typer.Option("--manager-rep1", metavar="NODE", description="Node for rabbitmq2.")] = "",
+    rep2: Annotated[str, typer.Option("--manager-rep2", metavar="NODE", description="Node for rabbitmq3.")] = "",
+    worker1: Annotated[str, typer.Option("--worker1", metavar="NODE", description="Node for the light tier.")] = "",
+    worker2: Annotated[
+        str, typer.Option("--worker2", metavar="NODE", description="Node for medium and heavy tiers.")
+    ] = "",
     stack: StackName = "fog",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the changes without applying them.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="Print the changes without applying them.")] = False,
     json: Json = False,
 ) -> None:
     """Label the swarm's nodes so that each broker stays on the host that has its volume.
@@ -183,7 +197,8 @@ def doctor(
     certs: CertsFolder = CERTS,
     stack: StackName = "fog",
     hosts: Annotated[
-        bool, typer.Option("--hosts/--no-hosts", help="Run a job on each host to check its disk space and ports.")
+        bool,
+        typer.Option("--hosts/--no-hosts", description="Run a job on each host to check its disk space and ports."),
     ] = True,
     json: Json = False,
 ) -> None:

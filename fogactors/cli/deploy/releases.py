@@ -50,7 +50,7 @@ from fogactors.deploy.stack import Stack
 from fogactors.errors import ConfigError
 
 DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Show what would change, without deploying it. This may build images.")
+    bool, typer.Option("--dry-run", description="Show what would change, without deploying it. This may build images.")
 ]
 
 
@@ -58,11 +58,13 @@ def up(
     dry_run: DryRun = False,
     all_at_once: Annotated[
         bool,
-        typer.Option("--all-at-once", help="Restart changed brokers and Redis together, which interrupts clients."),
+        typer.Option(
+            "--all-at-once", description="Restart changed brokers and Redis together, which interrupts clients."
+        ),
     ] = False,
     platform: Platform = None,
     wait: Wait = 600.0,
-    doctor: Annotated[bool, typer.Option("--doctor/--no-doctor", help="Check the hosts first.")] = True,
+    doctor: Annotated[bool, typer.Option("--doctor/--no-doctor", description="Check the hosts first.")] = True,
     env: EnvFile = ENV,
     override: OverrideFile = None,
     certs: CertsFolder = CERTS,
@@ -237,7 +239,9 @@ def _prune(client: Docker, stack: str, history: ReleaseHistory) -> list[str]:
 
 
 def scale(
-    services: Annotated[list[str], typer.Argument(metavar="SERVICE=N...", help="Replica counts, e.g. fog-node-1=3.")],
+    services: Annotated[
+        list[str], typer.Argument(metavar="SERVICE=N...", description="Replica counts, e.g. fog-node-1=3.")
+    ],
     stack: StackName = "fog",
     wait: Wait = 120.0,
     json: Json = False,
@@ -262,7 +266,9 @@ def scale(
 
 def down(
     stack: StackName = "fog",
-    wait: Annotated[float, typer.Option("--wait", metavar="SECONDS", min=1, help="Timeout for the removal.")] = 630.0,
+    wait: Annotated[
+        float, typer.Option("--wait", metavar="SECONDS", ge=1, description="Timeout for the removal.")
+    ] = 630.0,
     json: Json = False,
 ) -> None:
     """Stop the stack and remove its services and network.
