@@ -25,6 +25,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
 
 from fogactors.errors import ConfigError, FogError, StrayCancellation, TaskDefinitionError, TimeLimitExceeded
 from fogactors.wire.advice import orm_advice, parameter_advice
+from fogactors.wire.aliases import expand_aliases
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array, is_scalar
 from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.roundtrip import check_unchanged, is_equal
@@ -277,7 +278,18 @@ class Function:
         ConfigError: `fn` is not callable or is a generator function. The `error` argument sets the exception class.
     """
 
-    __slots__ = ("_error", "_globals", "allows_files", "fn", "is_async", "name", "parameters", "returns", "subject")
+    __slots__ = (
+        "_error",
+        "_globals",
+        "_type_params",
+        "allows_files",
+        "fn",
+        "is_async",
+        "name",
+        "parameters",
+        "returns",
+        "subject",
+    )
 
     def __init__(self, fn: Callable[..., Any], subject: str = "", error: type[ConfigError] = ConfigError) -> None:
         filled: set[str] = set()
@@ -309,6 +321,7 @@ class Function:
         inner = inspect.unwrap(called)
         module = sys.modules.get(getattr(inner, "__module__", None) or "")
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
+        self._type_params: tuple[Any, ...] = getattr(inner, "__type_params__", ())
 
     def pop_injected[T](self, kind: type[T]) -> dict[str, T]:
         """Remove each parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
@@ -342,8 +355,8 @@ class Function:
         """
         if annotation is inspect.Parameter.empty:
             return Any
-        holder = SimpleNamespace(__annotations__={"it": annotation})
-        return typing.get_type_hints(holder, self._globals, include_extras=True)["it"]
+        holder = SimpleNamespace(__annotations__={"it": annotation}, __type_params__=self._type_params)
+        return expand_aliases(typing.get_type_hints(holder, self._globals, include_extras=True)["it"])
 
     def typed(self, what: str, hint: Any) -> Any:
         """Validate a type hint and return the target type for decoding.
@@ -362,6 +375,10 @@ class Function:
             foreign = _unsupported_type(msgspec.inspect.type_info(hint), self.allows_files)
         except (TypeError, ValueError) as error:
             raise self.definition_error(f"{what}: {reason(error)}") from error
+        except RecursionError as error:
+            raise self.definition_error(
+                f"{what}: recursive type aliases are not supported; use a recursive dataclass, or Any"
+            ) from error
         if foreign is not None and _is_file(foreign):
             raise self.definition_error(
                 f"{what}: an actor's state cannot hold a File; save the file elsewhere, and store its location"

@@ -120,7 +120,7 @@ def _changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
     if _field_names(decoded) is not None:
         if _field_names(kind) is not None:
             yield from _item_changes(_fields(sent), _fields(received), path)
-        elif issubclass(kind, dict) and not hasattr(decoded, "model_fields"):
+        elif issubclass(kind, Mapping) and not hasattr(decoded, "model_fields"):
             # Pydantic applies its own input validation.
             yield from _item_changes(sent, encoded_fields(received), path)
     elif decoded is dict and issubclass(kind, Mapping):
