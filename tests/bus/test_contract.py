@@ -446,5 +446,5 @@ async def test_purge_discards_queued_messages(open_world: OpenWorld, n: Names):
 async def test_client_implements_the_bus_protocol(open_world: OpenWorld):
     async with open_world() as world:
         bus = await world.client()
-        # Since Python 3.12, isinstance() does not see attributes that a wrapper provides through __getattr__.
+        # isinstance() does not see attributes that a wrapper provides through __getattr__.
         assert isinstance(getattr(bus, "_bus", bus), Bus)

@@ -388,8 +388,9 @@ async def test_every_method_finds_new_master_after_failover(server: RedisServer)
                 await old.replicaof("NO", "ONE")
 
 
+@pytest.mark.parametrize("anyio_backend", [("asyncio", {"use_uvloop": True})], ids=["uvloop"])
 async def test_request_on_reset_connection_raises_connection_error(server):
-    """On Python 3.12 and 3.13, writing to a closed transport raises `AttributeError`, which redis-py does not retry."""
+    """On uvloop, writing to a closed transport raises `RuntimeError`, which redis-py does not retry."""
     pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip(), timings=DEFAULT_TIMINGS)
     connection = await connection_from(pool)
     try:

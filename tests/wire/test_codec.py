@@ -36,7 +36,7 @@ def task(**more) -> TaskMessage:
         (TASK.replace(b"task/1", b"task"), ("'task'", "$.schema")),
         (TASK.replace(b"task/1", b"task/" + b"9" * 5000 + b"x"), ("version", "$.schema")),
         (TASK.replace(b"a-1", b"\xff"), "UTF-8"),
-        # Since Python 3.14, the stack size determines whether this is a recursion error or a syntax error.
+        # The stack size determines whether this is a recursion error or a syntax error.
         (TASK.replace(b'"n"', b'"n","args":' + b"[" * 100_000), "Task: "),
         (TASK.replace(b"2026-01-02T03:04:05Z", b"0001-01-01T00:00:00+23:59"), "UTC"),
         (TASK.replace(b'"n"', b'"n","attempt":-1'), "Expected `int` >= 1 - at `$.attempt`"),
