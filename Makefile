@@ -199,7 +199,7 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 
 # The libraries that we benchmark against get a separate environment, which keeps their dependencies out of .venv.
 $(THEIRS): $(PY) bench/requirements.txt pyproject.toml
-	@echo "Installing Celery, Dask, Dramatiq, Taskiq, FastStream, Repid and Ray into .venv-bench"
+	@echo "Installing Celery, Dask, Dramatiq, Taskiq, FastStream and Repid into .venv-bench"
 	@$(PY) -m venv --clear .venv-bench
 	@.venv-bench/bin/python -m pip --disable-pip-version-check --quiet install -r bench/requirements.txt -e .
 	@touch $@
@@ -208,7 +208,7 @@ bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real Ra
 	@for part in $(or $(BENCH),everyday compare drain features); do \
 		echo "== bench/$$part.py"; $(PY) -m tests.services run -- $(PY) "bench/$$part.py" $(ARGS) || exit 1; done
 
-bench-actors: $(DEV) $(THEIRS) ## Compare durable actors with tasks and with Ray, e.g. make bench-actors ARGS=--quick
+bench-actors: $(DEV) ## Compare durable actors with tasks and with Ray, e.g. make bench-actors ARGS=--quick
 	@$(PY) -m tests.services run -- $(PY) bench/actors.py $(ARGS)
 
 bench-scheduling: $(DEV) $(THEIRS) ## Compare scheduling with Celery and Dask, e.g. make bench-scheduling ARGS=mixed

@@ -35,7 +35,9 @@ from fogactors.store.connect import close_store, create_store
 from fogactors.wire.messages import StoreMemory
 
 sys.path.append(str(compare.ROOT))
+from tests.pythons import find_python
 from tests.services.state import records
+from tests.support.cache import cached, environment
 
 TASKS = compare.RIVALS[0]
 ACTORS = replace(TASKS, command=("-m", "fogactors", "worker", "ours_actors:bench"), queue="actors.bench-actors")
@@ -150,7 +152,7 @@ class Bench:
 
     def ray(self, python: str) -> None:
         if not os.access(python, os.X_OK) or subprocess.run([python, "-c", "import ray"], check=False).returncode:
-            print(f"Skipping Ray, which is not installed for {python}; run `make bench-actors`", file=sys.stderr)
+            print(f"Skipping Ray, which is not installed for {python}", file=sys.stderr)
             return
         options = {"cwd": compare.HERE / "rivals", "env": os.environ | {"RAY_USAGE_STATS_ENABLED": "0"}, "text": True}
         with psutil.Popen([python, "ray_app.py"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options) as driver:
@@ -256,17 +258,25 @@ def ratios(medians: dict[str, Figures]) -> Figures:
     return found
 
 
+async def install_ray() -> str:
+    """Return the interpreter of a cached environment that has Ray, which has no build for Python 3.15 yet."""
+    python = await find_python("3.14")
+    folder = await cached("ray", python, lambda target: environment(target, ["ray"], python))
+    return str(folder / "bin/python")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, help="report the medians of this many runs (default: 3)")
     parser.add_argument("--quick", action="store_true", help="run one round with a fifth of the messages")
     parser.add_argument("--idle", type=int, metavar="COUNT", help="also measure the memory of this many idle actors")
-    parser.add_argument("--ray-python", default=str(compare.THEIR_PYTHON), help="an interpreter that has Ray installed")
+    parser.add_argument("--ray-python", help="an interpreter that has Ray installed (default: install Ray)")
     parser.add_argument("--json", action="store_true", help="machine-readable output")
     options = parser.parse_args()
     if "FOGACTORS_TEST_AMQP_URL" not in os.environ:
         print("RabbitMQ is missing; run `make bench-actors`", file=sys.stderr)
         return 2
+    options.ray_python = options.ray_python or anyio.run(install_ray)
     load = [os.getloadavg()[0]]
     figures = anyio.run(measure, options, backend_options={"use_uvloop": find_spec("uvloop") is not None})
     load.append(os.getloadavg()[0])
