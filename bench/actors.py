@@ -259,7 +259,7 @@ def ratios(medians: dict[str, Figures]) -> Figures:
 
 
 async def install_ray() -> str:
-    """Return the interpreter of a cached environment that has Ray, which has no build for Python 3.15 yet."""
+    """Install Ray in a cached environment and return its interpreter. Ray has no build for Python 3.15 yet."""
     python = await find_python("3.14")
     folder = await cached("ray", python, lambda target: environment(target, ["ray"], python))
     return str(folder / "bin/python")

@@ -1,4 +1,4 @@
-"""Find or download other Python versions, for the programs that do not run on ours."""
+"""Find or download other Python versions, for programs that cannot run on the project's version."""
 
 import os
 import shutil

@@ -299,7 +299,7 @@ class ThreadScope:
         self._child = anyio.CancelScope()
 
     async def run_sync[T](self, function: Callable[[], T]) -> T:
-        """Call a function in a thread and return its result. The thread starts at once, regardless of any limit.
+        """Call a function in a thread and return its result. The call bypasses anyio's default thread limit.
 
         `asyncio.Task.cancel` interrupts the wait, whereas an anyio cancellation waits for the thread.
         """

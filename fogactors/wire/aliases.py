@@ -8,7 +8,7 @@ def expand_aliases(hint: Any, enclosing: tuple[TypeAliasType, ...] = ()) -> Any:
 
     Args:
         hint: The type hint.
-        enclosing: The aliases whose values are being expanded.
+        enclosing: The aliases that are already being expanded, used to detect recursion. Empty by default.
 
     Raises:
         NameError: An alias uses a name that is not defined yet.

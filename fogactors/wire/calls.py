@@ -697,7 +697,7 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            with suppress(RuntimeError):  # The frame is still running or suspended.
+            with suppress(RuntimeError):  # A running or suspended frame cannot be cleared.
                 trace.tb_frame.clear()
             trace = trace.tb_next
 

@@ -1,7 +1,8 @@
 # Redis with a user for each role. The ACL file is generated from the secrets at startup, so the image has no passwords.
 # fogactors/deploy/images.py assembles the build context.
 ARG BASE=redis:8
-# The base's distribution has an older Python. A build for Debian 12 also runs on later Debian and Ubuntu releases.
+# Copy Python from a second image, because the base image's distribution packages an older version. A Python built for
+# Debian 12 (bookworm) also runs on later Debian and Ubuntu releases.
 ARG PYTHON=python:3.15-slim-bookworm
 FROM ${PYTHON} AS python
 FROM ${BASE}

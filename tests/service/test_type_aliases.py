@@ -1,4 +1,4 @@
-"""An alias from a `type` statement means the same as its value, and functions may have type parameters."""
+"""Tests for annotations that use type parameters, or aliases defined with the `type` statement."""
 
 import asyncio
 from dataclasses import dataclass

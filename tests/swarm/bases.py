@@ -1,8 +1,9 @@
 """Stand-ins for the official base images, built from the Debian root filesystems of `tests.services`.
 
-They need no container registry, so the Swarm tests can run with access to only the Debian archive and PyPI. Each
-stand-in provides what our Dockerfiles rely on in the official image: programs, accounts with their IDs, and paths.
-The stand-in for the Python image gets its interpreter from conda-forge, because that build runs on any Debian release.
+They need no container registry, so the Swarm tests can run with access to only the Debian archive, conda-forge and
+PyPI. Each stand-in provides what our Dockerfiles rely on in the official image: programs, accounts with their IDs, and
+paths. The stand-in for the Python image gets its interpreter from conda-forge, because that build runs on any Debian
+release.
 
 The stand-ins also contain the certificates and pip settings that this machine needs to reach its package sources, so
 the project's Dockerfiles do not have to.
@@ -44,7 +45,7 @@ RUN usermod -o --uid 999 redis && groupmod -o --gid 1000 redis && install -d -o 
  && rm -rf /etc/redis
 WORKDIR /data
 """
-# A subdirectory keeps the bundled libraries of this build from replacing those of the system.
+# Install conda-forge's Python in a subdirectory, so that its bundled libraries do not override the system libraries.
 _PYTHON = """
 COPY python /usr/local/python
 RUN ln -s ../python/bin/python3 /usr/local/bin/python && ln -s ../python/bin/python3 /usr/local/bin/python3

@@ -129,7 +129,7 @@ async def test_stopped_subscription_releases_its_threads():
 
 
 async def test_task_cancellation_does_not_wait_for_the_thread():
-    """Otherwise, a worker could not exit while a thread is stuck."""
+    """Check the behavior that lets a worker exit while a thread is stuck."""
     has_started = threading.Event()
     may_finish = threading.Event()
 

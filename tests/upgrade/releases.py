@@ -13,7 +13,7 @@ from tests.support.cache import ROOT, cached, environment
 OLD_COMMIT = "a3f46e9cba65fe3176ebb21705f814c3507f22b6"
 """The commit of version 0.3."""
 OLD_PYTHON_VERSION = "3.11"
-"""The oldest Python that version 0.3 supports. Users upgrade Python together with fogactors."""
+"""The oldest Python that fogactors 0.3 supports. Users upgrade Python together with fogactors."""
 NEW_PYTHON = Path(sys.executable)
 
 
