@@ -9,6 +9,7 @@ import anyio
 import anyio.to_thread
 import pytest
 import redis.asyncio
+import uvloop
 from msgspec import structs
 from redis.exceptions import ConnectionError as RedisConnectionError
 
@@ -388,15 +389,18 @@ async def test_every_method_finds_new_master_after_failover(server: RedisServer)
                 await old.replicaof("NO", "ONE")
 
 
-@pytest.mark.parametrize("anyio_backend", [("asyncio", {"use_uvloop": True})], ids=["uvloop"])
 async def test_request_on_reset_connection_raises_connection_error(server):
-    """On uvloop, writing to a closed transport raises `RuntimeError`, which redis-py does not retry."""
-    pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip(), timings=DEFAULT_TIMINGS)
-    connection = await connection_from(pool)
-    try:
-        connection._writer.transport.abort()
-        await anyio.wait_all_tasks_blocked()
-        with pytest.raises(RedisConnectionError):
-            await connection.send_command("PING")
-    finally:
-        await pool.disconnect()
+    """Older redis-py versions write to a closed transport, and do not retry the `RuntimeError` from uvloop."""
+
+    async def send_after_reset() -> None:
+        pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip(), timings=DEFAULT_TIMINGS)
+        connection = await connection_from(pool)
+        try:
+            connection._writer.transport.abort()
+            await connection._writer.wait_closed()
+            with pytest.raises(RedisConnectionError):
+                await connection.send_command("PING")
+        finally:
+            await pool.disconnect()
+
+    await anyio.to_thread.run_sync(uvloop.run, send_after_reset())
