@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.support.cache import CONSTRAINTS, cached
 
-PACKAGES = ["torch==2.13.0", "transformers==5.27.1"]
+PACKAGES = ["torch==2.16.0", "transformers==5.27.1"]
 
 
 async def model_libraries() -> Path:
