@@ -29,10 +29,12 @@ from tests.support.polling import TIMEOUT_S, eventually_sync, have_exited
 
 pytestmark = pytest.mark.services
 
-PACKAGES = ["gevent", "gunicorn", "uwsgi"]
+# pyuwsgi is uWSGI built as an extension module. The `uwsgi` package needs libpython, which some Python builds omit.
+PACKAGES = ["gevent", "gunicorn", "pyuwsgi"]
 # The servers would kill a worker that hangs at exit. Their timeouts are long, so that the test fails first.
 GUNICORN = "gunicorn --bind fd://{fd} --graceful-timeout 600 --timeout 600 "
 UWSGI = "uwsgi --http-socket fd://{fd} --home {home} --need-app --die-on-term --worker-reload-mercy 600 --module web "
+UWSGI += "--binary-path {home}/bin/python "  # A reload would otherwise run Python outside the virtual environment.
 SERVERS = {
     "sync-preload": GUNICORN + "--workers 2 --preload web",
     "gevent-preload": GUNICORN + "-k gevent --preload web",
@@ -56,12 +58,7 @@ MORE_SERVERS = {
 @pytest.fixture(scope="module")
 def home() -> Path:
     """Return an environment with the servers. It uses the dependencies of fogactors from this one."""
-
-    def commands(folder: Path) -> list[list[str]]:
-        # uWSGI has no wheels, and it compiles much faster without optimization.
-        return [["env", "CFLAGS=-O0", *command] for command in environment(folder, PACKAGES)]
-
-    return anyio.run(cached, "web", "\n".join((sys.version, *PACKAGES)), commands)
+    return anyio.run(cached, "web", "\n".join((sys.version, *PACKAGES)), lambda folder: environment(folder, PACKAGES))
 
 
 @pytest.fixture(scope="module")
