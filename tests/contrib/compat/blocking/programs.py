@@ -12,6 +12,8 @@ from textwrap import dedent
 
 ROOT = Path(__file__).parents[3]
 DEADLINE_S = 30.0
+IGNORE_FORK_WARNING = "ignore:This process (pid=:DeprecationWarning"
+"""A filter for the warning that a process with threads has forked, which several programs do on purpose."""
 
 
 class Program:
@@ -80,7 +82,7 @@ class Programs:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("RABBITMQ_")}
         with out.open("wb") as to:
             process = subprocess.Popen(
-                [sys.executable, "-u", "-W", "error", str(path), *words],
+                [sys.executable, "-u", "-W", "error", "-W", IGNORE_FORK_WARNING, str(path), *words],
                 cwd=self.folder,
                 env={**inherited, "PYTHONPATH": str(ROOT), **environment},
                 stdin=subprocess.DEVNULL,
