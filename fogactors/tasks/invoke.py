@@ -1,7 +1,8 @@
 """Call user code within a time limit. Tasks, event handlers, calls and actor turns all use `invoke`.
 
 The time limit uses asyncio's cancellation, which user code expects. An anyio cancel scope would also cancel every
-`await` in the code's cleanup. Cleanup that hangs is cancelled again every `CANCEL_RETRY_S` seconds.
+`await` in the code's cleanup. Cleanup that hangs is cancelled again every `CANCEL_RETRY_S` seconds. Code that
+keeps suppressing the cancellations eventually receives `TimeLimitExceeded` instead.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from fogactors.wire.calls import release_locals
 
 CANCEL_RETRY_S: Final = 1.0
 """The delay in seconds before a job that has suppressed a cancellation is cancelled again."""
+CANCEL_TIMEOUT_S: Final = 5.0
+"""How many seconds a job may suppress cancellations. `anyio.to_thread.run_sync` does so until its thread returns."""
 
 
 async def invoke(
@@ -133,7 +136,8 @@ class TimeLimits:
         self._deadlines: dict[asyncio.Task[Any], float] = {}
         self._cancel_at: dict[asyncio.Task[Any], float] = {}
         """When to repeat the cancellation of each job that has been cancelled."""
-        self._expired: set[asyncio.Task[Any]] = set()
+        self._expired: dict[asyncio.Task[Any], float] = {}
+        """When each job was found to have exceeded its time limit."""
         self._timer: asyncio.TimerHandle | None = None
         self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
         self._blocked_s = 0.0
@@ -166,7 +170,7 @@ class TimeLimits:
         owner = next((limits for limits in cls._instances if job in limits._deadlines), None)
         if owner is None:
             return False
-        owner._expired.add(job)
+        owner._expired.setdefault(job, owner.loop.time())
         for limits in cls._instances:
             limits._blocked_s = blocked_s
         return True
@@ -189,7 +193,7 @@ class TimeLimits:
         self._deadlines.pop(job, None)
         if self._cancel_at or self._expired:
             self._cancel_at.pop(job, None)
-            self._expired.discard(job)
+            self._expired.pop(job, None)
 
     def cancel(self, job: asyncio.Task[Any]) -> None:
         """Cancel a job now. If it has a time limit, cancel it repeatedly until `remove` is called."""
@@ -211,18 +215,34 @@ class TimeLimits:
         self._check_at = math.inf
         now = self.loop.time()
         if self._blocked_s:
-            for job in self._deadlines.keys() - self._expired:
+            for job in self._deadlines.keys() - self._expired.keys():
                 self._deadlines[job] += self._blocked_s
         self._blocked_s = 0.0
 
         for job, cancel_at in self._cancellation_times().items():
             if cancel_at <= now:
-                self._expired.add(job)
+                expired_at = self._expired.setdefault(job, now)
                 self._cancel_at[job] = now + CANCEL_RETRY_S
-                job.cancel()
+                if now < expired_at + CANCEL_TIMEOUT_S:
+                    job.cancel()
+                else:
+                    _interrupt(job)
         if self._deadlines:
             self._schedule_check(min(self._cancellation_times().values()))
 
     def _cancellation_times(self) -> dict[asyncio.Task[Any], float]:
         """Return when to cancel each job: at its deadline, or at the next repetition if it was already cancelled."""
         return self._deadlines | self._cancel_at
+
+
+def _interrupt(job: asyncio.Task[Any]) -> None:
+    """Raise `TimeLimitExceeded` in a job's current `await`, by failing the future that it is waiting for."""
+    # asyncio has no public API for this. anyio's cancel scopes depend on the same attribute.
+    waiter: asyncio.Future[Any] | None = job
+    while isinstance(waiter, asyncio.Task):
+        waiter = getattr(waiter, "_fut_waiter", None)
+    if waiter is None or waiter.done():  # The job is about to run.
+        job.cancel()
+        return
+    text = f"{job.get_name()} exceeded its time limit, and ignored cancellation for {CANCEL_TIMEOUT_S:g} s"
+    waiter.set_exception(TimeLimitExceeded(text))

@@ -338,6 +338,28 @@ async def test_unshielded_waits_in_cancelled_thread_raise_cancelled_error(run):
     assert outcomes == ["cancelled", "cancelled", "finished", "cancelled"]
 
 
+@pytest.mark.parametrize("await_with", [lambda wait: wait, asyncio.create_task, asyncio.gather])
+async def test_time_limit_interrupts_wait_for_anyio_thread(run, await_with, monkeypatch):
+    """anyio suppresses every cancellation until its thread returns."""
+    monkeypatch.setattr("fogactors.tasks.invoke.CANCEL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("fogactors.tasks.invoke.CANCEL_RETRY_S", 0.1)
+    release = threading.Event()
+    exited = anyio.Event()
+
+    async def handler(data):
+        try:
+            await await_with(anyio.to_thread.run_sync(release.wait))
+        finally:
+            exited.set()
+
+    try:
+        async with run(handler, TIME_LIMIT_S):
+            await eventually(exited.is_set, "the end of the handler")
+            release.set()
+    finally:
+        release.set()
+
+
 async def test_event_handler_can_have_a_long_time_limit():
     shop, seen = Service("shop"), []
     shop.on("shop.paid", time_limit=1_200)(lambda event: seen.append(event.data))

@@ -57,11 +57,14 @@ async def test_process_runs_actors_and_exits_when_drained(fog, command):
     assert (await process.wait()).code == 0
 
 
-@pytest.mark.parametrize("run_in_thread", ["asyncio.to_thread", "anyio.to_thread.run_sync"])
-async def test_thread_left_by_a_turn_does_not_fail_the_shutdown(fog, run_in_thread):
+@pytest.mark.parametrize(
+    ("run_in_thread", "is_daemon"), [("asyncio.to_thread", False), ("anyio.to_thread.run_sync", True)]
+)
+async def test_thread_left_by_a_turn_does_not_fail_the_shutdown(fog, run_in_thread, is_daemon):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text((APP + HUNG_THREAD).format(name=name, run_in_thread=run_in_thread))
     process = fog.start("worker", f"{name}:service")
     await process.line("MessageDeadLettered")
     done = await process.stop(90)
-    assert (done.code, done.err) == (0, Mentions("abandoned threads"))
+    assert done.code == 0
+    assert is_daemon or done.err == Mentions("abandoned threads")
