@@ -52,8 +52,8 @@ def wrap_connect(connection: Any, wrapper: Callable[[Any, Connect], Awaitable[No
 def before_send(connection: Any, callback: Callable[[int], None]) -> None:
     """Pass the size of each request in bytes to `callback`, just before the request is sent.
 
-    A request on a socket that has been reset raises `redis.ConnectionError` instead. Older redis-py versions do not
-    check for this, and do not retry the `RuntimeError` that uvloop then raises.
+    A request on a socket that has been reset raises `redis.ConnectionError` instead. Older redis-py versions write
+    to the closed transport, and do not retry the `RuntimeError` that uvloop then raises.
     """
     original = connection.send_packed_command
 

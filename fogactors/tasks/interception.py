@@ -18,6 +18,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final, Literal
 
 from fogactors import errors
+from fogactors.tasks.cancellation import ForcedCancellation
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
 from fogactors.util.clock import is_simulated, utc_now
@@ -328,7 +329,7 @@ class Interceptor:
                     await stack.enter_async_context(_Guard(middleware, "execute_async", self.execution))
                 try:
                     return await call()
-                except asyncio.CancelledError as error:
+                except (asyncio.CancelledError, ForcedCancellation) as error:
                     if asyncio.get_running_loop().time() < deadline:
                         raise
                     # The hooks must be able to distinguish a time limit, which is a failure, from a cancellation.

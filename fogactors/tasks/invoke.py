@@ -1,8 +1,8 @@
 """Call user code within a time limit. Tasks, event handlers, calls and actor turns all use `invoke`.
 
 The time limit uses asyncio's cancellation, which user code expects. An anyio cancel scope would also cancel every
-`await` in the code's cleanup. Cleanup that hangs is cancelled again every `CANCEL_RETRY_S` seconds. Code that
-keeps suppressing the cancellations eventually receives `TimeLimitExceeded` instead.
+`await` in the code's cleanup. Cleanup that hangs is cancelled again every `CANCEL_RETRY_S` seconds. After
+`CANCEL_TIMEOUT_S` seconds, its `await` raises `ForcedCancellation` instead, because some calls suppress cancellation.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from weakref import WeakSet
 from fogactors.core.failure import failure_of
 from fogactors.core.signals import ctrl_c_raises
 from fogactors.errors import TimeLimitExceeded, leaves
+from fogactors.tasks.cancellation import ForcedCancellation
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.resources import Use, injected
 from fogactors.tasks.unawaited import AwaitCheck
@@ -26,7 +27,10 @@ from fogactors.wire.calls import release_locals
 CANCEL_RETRY_S: Final = 1.0
 """The delay in seconds before a job that has suppressed a cancellation is cancelled again."""
 CANCEL_TIMEOUT_S: Final = 5.0
-"""How many seconds a job may suppress cancellations. `anyio.to_thread.run_sync` does so until its thread returns."""
+"""The delay in seconds before an expired job receives `ForcedCancellation` instead of `CancelledError`.
+
+Cancellation alone cannot stop a job in `anyio.to_thread.run_sync`, which suppresses it until the thread returns.
+"""
 
 
 async def invoke(
@@ -83,7 +87,7 @@ async def invoke(
         if interceptor is None or interceptor.execution.kind != "actor":  # The hooks of a failed turn run later.
             release_locals(error)
         is_closing = isinstance(error, GeneratorExit)
-        if isinstance(error, asyncio.CancelledError) and limits.is_expired(job):
+        if isinstance(error, asyncio.CancelledError | ForcedCancellation) and limits.is_expired(job):
             raise _time_limit_error(error, subject, limit_s, is_in_thread=is_in_thread) from None
         raise
     finally:
@@ -98,7 +102,7 @@ async def invoke(
 
 
 def _time_limit_error(
-    cancellation: asyncio.CancelledError, subject: str, limit_s: float, *, is_in_thread: bool
+    cancellation: BaseException, subject: str, limit_s: float, *, is_in_thread: bool
 ) -> TimeLimitExceeded:
     """Return the error that replaces the cancellation of an expired job. It keeps the cancellation's traceback."""
     text = f"{subject or 'the task'} exceeded its time limit of {limit_s:g} s"
@@ -137,7 +141,7 @@ class TimeLimits:
         self._cancel_at: dict[asyncio.Task[Any], float] = {}
         """When to repeat the cancellation of each job that has been cancelled."""
         self._expired: dict[asyncio.Task[Any], float] = {}
-        """When each job was found to have exceeded its time limit."""
+        """When each job was found to have exceeded its time limit, or to be still running after `cancel`."""
         self._timer: asyncio.TimerHandle | None = None
         self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
         self._blocked_s = 0.0
@@ -236,7 +240,7 @@ class TimeLimits:
 
 
 def _interrupt(job: asyncio.Task[Any]) -> None:
-    """Raise `TimeLimitExceeded` in a job's current `await`, by failing the future that it is waiting for."""
+    """Raise `ForcedCancellation` in a job's current `await`, by failing the future that it is waiting for."""
     # asyncio has no public API for this. anyio's cancel scopes depend on the same attribute.
     waiter: asyncio.Future[Any] | None = job
     while isinstance(waiter, asyncio.Task):
@@ -244,5 +248,4 @@ def _interrupt(job: asyncio.Task[Any]) -> None:
     if waiter is None or waiter.done():  # The job is about to run.
         job.cancel()
         return
-    text = f"{job.get_name()} exceeded its time limit, and ignored cancellation for {CANCEL_TIMEOUT_S:g} s"
-    waiter.set_exception(TimeLimitExceeded(text))
+    waiter.set_exception(ForcedCancellation(f"{job.get_name()} suppressed cancellation for {CANCEL_TIMEOUT_S:g} s"))

@@ -356,7 +356,7 @@ def test_hung_thread_does_not_block_exit(here, tmp_path, monkeypatch):
     try:
         eventually_sync(mark.exists, "the task started")
         process.send_signal(signal.SIGTERM)
-        assert process.wait(15) == 1  # The task did not finish.
+        assert process.wait(15) == 1  # The exit code reports that the task did not finish.
     finally:
         process.kill()
         process.communicate()

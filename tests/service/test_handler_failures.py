@@ -348,7 +348,9 @@ async def test_time_limit_interrupts_wait_for_anyio_thread(run, await_with, monk
 
     async def handler(data):
         try:
-            await await_with(anyio.to_thread.run_sync(release.wait))
+            while not release.is_set():
+                with suppress(Exception):
+                    await await_with(anyio.to_thread.run_sync(release.wait))
         finally:
             exited.set()
 

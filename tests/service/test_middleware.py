@@ -7,7 +7,7 @@ import os
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -532,6 +532,30 @@ async def test_async_hook_can_await_after_a_time_limit(install):
         with pytest.raises(CallTimeout):
             await ponder.options(timeout=1).call()
     assert ran == ["task", "call"]
+
+
+@pytest.mark.asyncio
+async def test_hooks_see_forced_cancellation_as_a_time_limit(install, monkeypatch):
+    monkeypatch.setattr("fogactors.tasks.invoke.CANCEL_TIMEOUT_S", 0.1)
+    service = Service("stubborn")
+
+    @service.task(time_limit=0.05)
+    async def suppress_cancellation() -> None:
+        while True:
+            with suppress(asyncio.CancelledError):
+                await anyio.sleep_forever()
+
+    def watch(execution):
+        try:
+            yield
+        except BaseException as error:
+            ran.append(type(error))
+            raise
+
+    install(hook("execute", watch))
+    async with service.testing():
+        await outcome(suppress_cancellation)
+    assert ran == [TimeLimitExceeded]
 
 
 @pytest.mark.asyncio

@@ -300,7 +300,7 @@ async def test_simultaneous_channel_close_does_not_affect_other_channels():
         other._impl._send_method(pika.spec.Basic.Ack(99))  # Send an invalid ack, then close before the reply.
         with raises(ChannelClosedByBroker, "delivery tag", reply_code=406):
             other.close()
-        channel.queue_declare("jobs")  # The broker handles this after the rest of the close handshake.
+        channel.queue_declare("jobs")  # The broker handles this request after the close handshake.
 
     async with served() as port:
         await by_pika(port, work)

@@ -13,7 +13,7 @@ from textwrap import dedent
 ROOT = Path(__file__).parents[3]
 DEADLINE_S = 30.0
 IGNORE_FORK_WARNING = "ignore:This process (pid=:DeprecationWarning"
-"""A filter for the warning that a process with threads has forked, which several programs do on purpose."""
+"""A filter for the warning that a process with threads has forked. Several programs do this deliberately."""
 
 
 class Program:
