@@ -6,14 +6,15 @@ cannot. Both are isolated from the machine's network. A test joins the client ne
 
 from __future__ import annotations
 
-import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import anyio
+from anyio._backends._asyncio import WorkerThreadPool
 
 from tests.services import ServiceUnavailable
 from tests.services.archive import ensure_tools
@@ -29,7 +30,6 @@ OUTSIDE = f"{CLIENTS}.254"
 _NOBODY = "02:00:00:00:00:01"
 """A MAC address that no host has. Packets sent to it are silently dropped."""
 _TOOLS = {"ip": "iproute2", "unshare": "util-linux", "nsenter": "util-linux", "setpriv": "util-linux"}
-_CLONE_NEWNET = 0x40000000
 
 
 class Host:
@@ -91,11 +91,13 @@ class Lan:
     def entered(self) -> Iterator[None]:
         """Move this thread, and anything it starts, from the machine's network to the client network at `OUTSIDE`."""
         with Path("/proc/thread-self/ns/net").open() as home, Path(f"/proc/{self._lan.pid}/ns/net").open() as there:
-            _go(there.fileno())
+            os.setns(there, os.CLONE_NEWNET)
             try:
-                yield
+                # anyio reuses its threads across event loops, but each thread stays in the network where it started.
+                with patch("anyio._backends._asyncio._threadpool", WorkerThreadPool()):
+                    yield
             finally:
-                _go(home.fileno())
+                os.setns(home, os.CLONE_NEWNET)
 
     @contextmanager
     def cut(self, name: str) -> Iterator[None]:
@@ -155,9 +157,3 @@ class Lan:
 
 def _enter(tree: Tree) -> tuple[str, ...]:
     return ("nsenter", f"--net=/proc/{tree.pid}/ns/net", "--")
-
-
-def _go(namespace: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.setns(namespace, _CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "this thread cannot enter a network namespace")
