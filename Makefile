@@ -149,6 +149,7 @@ test-system: $(DEV) ## Run the system tests and the expensive tests, and build t
 		-m "(system or expensive) and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
 	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/roles -m "alone and not slow"
+	@$(STAGE) "edge example" $(PY) -m pytest tests/edge -m "alone and not slow"
 	@$(SUBMAKE) --silent $(DOCS)
 	@$(STAGE) "documentation" $(SUBMAKE) docs & docs=$$!; \
 	FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(STAGE) "five-host Docker Swarm with TLS" \

@@ -50,6 +50,7 @@ async def test_example_skips_missing_mosquitto_and_model(tmp_path):
 
 
 @pytest.mark.services
+@pytest.mark.alone  # The site and the center share this machine, and each frame expires after two seconds.
 async def test_example_with_mosquitto_and_the_model_loses_nothing():
     libraries = await model_libraries()
     async with running(Mosquitto(logs_packets=False)) as mosquitto:
