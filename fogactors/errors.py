@@ -17,6 +17,7 @@ ErrorCode = Literal[
     "dropped",  # A message was accepted, but was later discarded because the mailbox was full.
     "duplicate",  # The object is already registered, open or running.
     "eviction",  # The store is configured to evict keys.
+    "persistence",  # The store does not write its data to disk.
     "expired",  # The dead letter is older than the stream's retention period.
     "in_use",  # The data directory is in use by another process.
     "invalid_name",  # The name, type or pattern is malformed.
@@ -305,6 +306,10 @@ class UnknownTask(TaskError):
 
 class TaskArgumentError(TaskError):
     """The arguments do not match the task's signature."""
+
+
+class IdempotencyConflict(TaskError):
+    """The idempotency key was already used for a different request, so this request was not accepted."""
 
 
 class TaskResultError(TaskError):

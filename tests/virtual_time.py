@@ -41,7 +41,10 @@ def pytest_runtest_call() -> Generator[None]:
 
     def record(method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:
-            if threading.current_thread() is threading.main_thread():  # Threads of earlier tests may still be running.
+            # The thread that renews an actor lease is needed only while a turn blocks the event loop.
+            is_idle = getattr(arguments[0], "name", "") == "fogactors actor lease"
+            # Threads of earlier tests may still be running.
+            if threading.current_thread() is threading.main_thread() and not is_idle:
                 calls.append(method.__qualname__)
             return method(*arguments)
 

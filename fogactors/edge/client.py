@@ -174,13 +174,15 @@ class _CentralTracker(Tracker):
                 await ask_relay(self._store, Await([task_id]))
         return result
 
-    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
+    async def cancel(
+        self, task_id: str, *, name: str = "", result_ttl: float | None = None, wait_s: float = COMMAND_WAIT_S
+    ) -> Cancellation:
         result = await super().result(task_id)
         if result is not None:
             if result.see is None:
-                return await super().cancel(task_id, name=name, wait_s=0)
+                return await super().cancel(task_id, name=name, result_ttl=result_ttl, wait_s=0)
             task_id = result.see
-        reply = await ask_relay(self._store, CancelRequest(task_id, name, wait_s))
+        reply = await ask_relay(self._store, CancelRequest(task_id, name, wait_s, result_ttl))
         return json.decode(reply, type=Cancellation)
 
     async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
@@ -193,8 +195,10 @@ class _CentralTracker(Tracker):
 class SiteTracker(OffloadTracker):
     """A tracker for callers that have only a task's ID, and cannot know whether an edge site has forwarded it."""
 
-    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
-        local = await super().cancel(task_id, name=name, wait_s=wait_s)
+    async def cancel(
+        self, task_id: str, *, name: str = "", result_ttl: float | None = None, wait_s: float = COMMAND_WAIT_S
+    ) -> Cancellation:
+        local = await super().cancel(task_id, name=name, result_ttl=result_ttl, wait_s=wait_s)
         if (local.state, local.found) != ("cancelled", "not held"):
             return local
         try:

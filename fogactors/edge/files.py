@@ -1,8 +1,8 @@
 """Count the files of the messages in the backlog, and keep them for as long as their messages wait.
 
 A *holder* keeps a file from being deleted (see `fogactors.tasks.payloads.index`). The holder that a sender creates
-expires after `[payloads] max_age_s`, but an outage can last longer. A waiting message therefore gets a second holder,
-which is released when the message leaves the backlog. Most messages are forwarded before that holder is created.
+is limited by any `[payloads] max_age_s`, but an outage can last longer. A waiting message therefore gets a second
+holder, which is released when the message leaves the backlog. Most messages are forwarded before that holder exists.
 
 A long backlog is only on disk, so each message that has files also has a journal entry. The entry outlives the message
 until the holder is released, so that a crash cannot leak the files. The messages of version 0.3 have no such entries,

@@ -12,7 +12,8 @@ from fogactors.store.attempts import UNCOUNTED, AttemptStart, Starts
 from fogactors.store.client import Store
 from fogactors.store.clock import Clock
 from fogactors.store.idempotency import Claim, KeyRequest
-from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
+from fogactors.store.pending import PENDING_TTL_S
+from fogactors.store.results import RESULT_TTL_S, Recorded
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.wire.messages import TaskResult
 
@@ -60,9 +61,9 @@ class Storeless(Store):
         return Starts(has_started=False, unreleased=UNCOUNTED)
 
     async def cancel(
-        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = PENDING_TTL_S
     ) -> TaskResult:
         raise ConfigError(f"{self._name}: cannot cancel a task because {NO_STORE}")
 
-    async def claim_many(self, requests: Sequence[KeyRequest]) -> list[Claim]:
+    async def claim_many(self, requests: Sequence[KeyRequest], fingerprints: Sequence[str] = ()) -> list[Claim]:
         raise ConfigError(f"{self._name}: cannot use idempotency_key because {NO_STORE}")

@@ -770,6 +770,9 @@ class Operator:
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
         if state == "purged":
             await mark_purged(self.store, update, self.result_ttl_s)
+            if node := node_of(entry.id):
+                flow_id, _ = node
+                await self._flows.flows.release_failed(flow_id)
         else:
             await DeadLetterIndex(self.store).mark(update)
 

@@ -141,5 +141,5 @@ class _Copier:
         for body in self._read("ZRANGE", key, 0, -1):
             batch = json.decode(body, type=Batch)
             if batch.items:
-                address, _, _ = batch.items[0]
+                address = batch.items[0].address
                 await ActorStore(self._target).post_queued(address.partition("/")[0], batch)

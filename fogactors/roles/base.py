@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -12,6 +12,7 @@ from typing import Any
 
 import anyio
 
+from fogactors.bus.backlogs import QueueBacklog
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import CommandHandler, ControlActor, control_child
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
@@ -73,6 +74,7 @@ class RoleContext:
     Attributes:
         service: The service whose tasks the executors run. If empty, they consume the tiers' own queues.
         has_actors: Whether that service has durable actors.
+        read_backlogs: Returns the backlog of every queue on the broker.
         create_bus: Returns a dedicated broker client for each tree, so that trees cannot interfere with each other.
         history: The task history limits that the reaper applies, or `None` to apply no limits.
         serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
@@ -103,6 +105,7 @@ class RoleContext:
     registry: Registry
     store: Store
     create_bus: Callable[[str], Bus]
+    read_backlogs: Callable[[], Awaitable[Mapping[str, QueueBacklog]]]
     create_pool: Callable[[int, IdleLimit], ProcessPool]
     executor: Callable[[str], ExecutorConfig]
     heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)

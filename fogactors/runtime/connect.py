@@ -20,8 +20,10 @@ import anyio
 from msgspec.structs import replace
 
 from fogactors.bus import Bus
+from fogactors.bus.backlogs import QueueBacklog, rabbitmq_backlogs
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.bus.connect import close_bus, create_bus
+from fogactors.bus.hosts import default_management_urls, parse_hosts
 from fogactors.core import Backoff
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import (
@@ -106,6 +108,21 @@ class Clients:
             name = f"{self.settings.node.name}/{name}"
         return create_bus(bus.url, name, bus.max_body_bytes, self.settings.timings)
 
+    async def read_backlogs(self) -> dict[str, QueueBacklog]:
+        """Return the backlog of every queue on the broker. On RabbitMQ, this requires the management API.
+
+        Raises:
+            BusError: The management API is unavailable, or has rejected the login.
+        """
+        bus = self.settings.bus
+        if bus.is_embedded:
+            from fogactors.embedded.broker.registry import embedded_broker
+
+            depths = embedded_broker(bus.url).depths().values()
+            return {depth.name: QueueBacklog(depth.ready, depth.unsettled, depth.stalled) for depth in depths}
+        urls = [bus.management_url] if bus.management_url else list(default_management_urls(bus.url).values())
+        return await rabbitmq_backlogs(urls, parse_hosts(bus.url).vhost)
+
     async def open_bus(self, timeout: float | None = None) -> Bus:
         """Return the broker client, making one connection attempt if it is not already connected.
 
@@ -134,7 +151,7 @@ class Clients:
         """Return the store client, after checking that the store is reachable and supported.
 
         Args:
-            allow_unsafe: Whether to accept a replica or a server that evicts keys, in order to inspect it.
+            allow_unsafe: Whether to accept a replica or a server that may lose keys, in order to inspect it.
 
         Raises:
             StoreUnavailable: The store is unreachable.
@@ -143,7 +160,7 @@ class Clients:
         try:
             await self.store.check()
         except StoreUnsupported as error:
-            if not (allow_unsafe and error.code in ("replica", "eviction")):
+            if not (allow_unsafe and error.code in ("replica", "eviction", "persistence")):
                 raise
             await self.store.read_clock()
         except StoreUnavailable as error:

@@ -290,6 +290,7 @@ def role_context(
         store=store,
         now=store.clock.now,
         create_bus=clients.create_bus,
+        read_backlogs=clients.read_backlogs,
         create_pool=create_pool,
         executor=executor_configs(settings, store, service, is_alone=is_alone),
         timings=settings.timings,

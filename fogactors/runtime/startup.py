@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,7 +14,7 @@ from fogactors.bus.connect import sharing_connections
 from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
 from fogactors.embedded.journal import Journal
-from fogactors.errors import StoreError, StoreRejected, exit_code
+from fogactors.errors import StoreRejected, exit_code
 from fogactors.roles.health import OK, Health
 from fogactors.roles.registry import CONSOLE
 from fogactors.roles.restarts import RestartTracker
@@ -161,7 +161,6 @@ def start_logging(settings: Settings, role: str) -> Events:
 async def check_store(program: Program, roles: tuple[str, ...], stop: Callable[[int], None]) -> None:
     """Check the store as soon as it is reachable, and call `stop` with an exit code if it cannot be used."""
     store = program.clients.store
-    is_first = program.context.part.number <= 1
     try:
         await wait_for_store(program.settings, store, runs_scripts=runs_scripts(roles))
     except StoreRejected as error:
@@ -169,11 +168,3 @@ async def check_store(program: Program, roles: tuple[str, ...], stop: Callable[[
         # Only an operator should stop a broker, and the console is needed to diagnose the problem.
         if CONSOLE not in roles and not runs_broker(roles):
             stop(exit_code(error))
-        return
-
-    if not (is_first and runs_scripts(roles)):
-        return
-    with suppress(StoreError):
-        description = await store.transport.describe()
-        if description.get("aof_enabled") == 0:
-            print_stderr("Redis has appendonly no, so a restart loses results, flows and schedules; set appendonly yes")

@@ -230,9 +230,9 @@ class ServiceInternals:
         """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`."""
         return await self.use(lambda client: client.read_many(task_ids))
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
         """Cancel a queued or running task. See `Handle.cancel`."""
-        return await self.use(lambda client: client.cancel(task_id, name=name))
+        return await self.use(lambda client: client.cancel(task_id, name=name, result_ttl=result_ttl))
 
     async def where(self, task_id: str) -> TaskStatus:
         """Return the status of a task. See `Handle.status`."""

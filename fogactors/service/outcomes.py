@@ -11,6 +11,7 @@ import anyio
 from msgspec import Raw, json
 
 from fogactors.errors import (
+    IdempotencyConflict,
     MessageTooLarge,
     PayloadLost,
     ResultExpired,
@@ -29,6 +30,7 @@ from fogactors.features.flows.relayed import FlowOutline
 from fogactors.features.flows.typecheck import fits, type_name
 from fogactors.service.client.turn import TurnClient
 from fogactors.service.internals import internals_of
+from fogactors.store.pending import FOREVER_S
 from fogactors.tasks.client.handle import Handle, encoded_value
 from fogactors.tasks.interception import submit_in_worker
 from fogactors.tasks.payloads.references import find_references, has_references
@@ -45,8 +47,8 @@ if TYPE_CHECKING:
     from fogactors.service.client.direct import DirectClient
     from fogactors.service.internals import ServiceInternals
 
-HOLD_S: Final = 30 * 86_400
-"""The time in seconds for which the store keeps a result for an actor. Each poll renews the hold."""
+HOLD_S: Final = FOREVER_S
+"""The time for which the store keeps a result for an actor. The hold is released when the actor's timer is removed."""
 READ_S: Final = 30.0
 """The timeout in seconds for reading an outcome, during which the actor handles no other message."""
 
@@ -103,7 +105,12 @@ async def publish_work(client: DirectClient, message: ActorMessage, *, is_flow: 
         if is_flow:
             await submit_in_worker(lambda: client.publish_flow(_outline_of(message)))
             return
-        task_id = await client.publish_task(decode(bytes(message.args), TaskMessage))
+        task = decode(bytes(message.args), TaskMessage)
+        try:
+            task_id = await client.publish_task(task)
+        except IdempotencyConflict as conflict:
+            await client.submitter.dead_letter(task, conflict)
+            return
     except (TaskError, MessageTooLarge, WireError) as error:  # The outbox does not retry these errors.
         if message.holder is not None:
             now = client.submitter.components.now()

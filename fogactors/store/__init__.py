@@ -20,11 +20,10 @@ from fogactors.store.groups import (
 )
 from fogactors.store.idempotency import Claim
 from fogactors.store.leases import Lease
-from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded, done_channel
+from fogactors.store.results import RESULT_TTL_S, Recorded, done_channel
 
 __all__ = [
     "AttemptStart",
-    "CANCEL_KEEP_S",
     "CLUSTER_MASTER",
     "CLUSTER_MEMBERS",
     "CLUSTER_RECOVERING",

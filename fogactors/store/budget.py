@@ -47,6 +47,8 @@ from fogactors.wire.messages import LIVE_KINDS, MemoryKind, StoreMemory
 
 MIN_RETENTION_S: Final = 30.0
 """The age in seconds below which a result is never evicted."""
+SHORT_RETENTION_S: Final = 900.0
+"""The age in seconds below which an eviction is a problem. On a busy system, older results are evicted routinely."""
 HEADROOM: Final = 0.25
 SMALL_CLASS_SHARE: Final = 0.01
 """The share of the available memory below which a TTL class is not evicted."""

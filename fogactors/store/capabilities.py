@@ -160,6 +160,17 @@ def _check_commands(server: str, replies: Mapping[str, Any], *, runs_scripts: bo
             raise reply
 
 
+def check_persistence(replies: Sequence[Any]) -> None:
+    """Raise `StoreUnsupported` if the replies to `PROBES` show that a restart would lose data."""
+    fields = fields_of(*replies[-2:])
+    if fields.get("aof_enabled") == 0 and not fields.get("loading"):  # Redis turns the file off while it loads it.
+        raise StoreUnsupported(
+            "the server at [store] url has appendonly no, so a restart would lose flows, actors and files; "
+            "set appendonly yes, or add ?persistence=optional to the URL to accept that loss",
+            code="persistence",
+        )
+
+
 def check_replication(replies: Sequence[Any]) -> None:
     """Check the replies to `REPLICATION_PROBES`. Without these commands, each write would be applied and then fail.
 

@@ -119,6 +119,11 @@ class Clock:
         return self._error_s if self._error_s > PRECISE_S else 0.0
 
     @property
+    def exact_error_s(self) -> float:
+        """The same as `error_s`, even if it is negligible. A lower bound, such as a start time, must allow for it."""
+        return self._error_s
+
+    @property
     def needs_measurement(self) -> bool:
         """Whether the clock is imprecise, and another measurement is likely to improve it."""
         return bool(self.error_s) and self._samples < SAMPLES

@@ -3,7 +3,8 @@
 | Key | Type | Content |
 |---|---|---|
 | `fog:once:<key>` | string | The claim, which identifies the task that holds the key |
-| `fog:keys:<shard>` | hash | `<expiry time in seconds> <claim>` for the digest of each key |
+| `fog:once:@request:<key>` | string | The fingerprint of that task's request, if it has one |
+| `fog:keys:<shard>` | hash | `<expiry time in seconds> <claim>` by each key's digest, or fingerprint by `<digest>r` |
 
 A Redis key has a fixed overhead that exceeds the size of a claim. Once there are many claims, new ones are therefore
 stored as *compact records*, which are fields in one of `SHARDS` hashes, called *shards*. Redis 7.0 cannot expire a
@@ -27,6 +28,7 @@ from fogactors.store.transport import Operations, ttl_ms
 CLAIM_PREFIX: Final = "fog:once:"
 EVENT_PREFIX: Final = "@event:"
 """The prefix of the keys that deduplicate events. Subscribers have no access to the other keys."""
+REQUEST_PREFIX: Final = f"{CLAIM_PREFIX}@request:"
 SHARD_PREFIX: Final = "fog:keys:"
 SHARDS: Final = 4096
 """The number of shards. With up to about 500,000 keys in total, each shard fits Redis's compact hash encoding."""
@@ -48,16 +50,18 @@ class Claim(Struct, frozen=True):
     """The task that holds an idempotency key.
 
     `confirmed` is true if the broker has confirmed that it received the task. Otherwise, the task may or may not have
-    reached the broker, and it must be published again with the same ID.
+    reached the broker, and it must be published again with the same ID. `conflicts` is true if that task has a
+    different fingerprint.
     """
 
     task_id: str
     confirmed: bool
+    conflicts: bool = False
 
     @classmethod
     def parse(cls, stored: bytes) -> Claim:
         state, _, holder = stored.decode().partition(":")
-        return cls(holder, confirmed=state == "c")
+        return cls(holder, confirmed=state == "c", conflicts=state == "x")
 
 
 _CLAIM: Final = LuaScript("idempotency/claim")
@@ -82,9 +86,12 @@ class IdempotencyOperations(Operations):
         claims = await self.claim_many([(key, task_id, ttl_s)])
         return claims[0]
 
-    async def claim_many(self, requests: Sequence[KeyRequest]) -> list[Claim]:
-        """Claim several keys in order, in one request. If `StoreFull` is raised, none of them was claimed."""
-        replies = await self._run_for_keys("claim an idempotency key", _CLAIM, requests)
+    async def claim_many(self, requests: Sequence[KeyRequest], fingerprints: Sequence[str] = ()) -> list[Claim]:
+        """Claim several keys in order, in one request. If `StoreFull` is raised, none of them was claimed.
+
+        `fingerprints` is empty, or has one item for each key. A claim without a fingerprint matches any request.
+        """
+        replies = await self._run_for_keys("claim an idempotency key", _CLAIM, requests, fingerprints=fingerprints)
         return [Claim.parse(reply) for reply in replies]
 
     async def confirm(self, key: str, task_id: str, *, ttl_s: float) -> None:
@@ -103,7 +110,9 @@ class IdempotencyOperations(Operations):
             shards = shards[swept:]
         return (first + SWEEP_SHARDS) % SHARDS
 
-    async def _run_for_keys(self, operation: str, script: LuaScript, requests: Sequence[KeyRequest]) -> Any:
+    async def _run_for_keys(
+        self, operation: str, script: LuaScript, requests: Sequence[KeyRequest], **more: Any
+    ) -> Any:
         locations = [compact_location(key) for key, _, _ in requests]
         return await script.run(
             self.transport,
@@ -113,6 +122,7 @@ class IdempotencyOperations(Operations):
             ttls_ms=[ttl_ms(ttl_s) for _, _, ttl_s in requests],
             shards=[shard for shard, _ in locations],
             digests=[digest for _, digest in locations],
+            **more,
         )
 
 

@@ -40,6 +40,7 @@ from fogactors.store.capabilities import (
     PROBES,
     REPLICATION_CHANNEL,
     REPLICATION_PROBES,
+    check_persistence,
     check_replication,
     check_replies,
     fields_of,
@@ -226,6 +227,8 @@ class RedisTransport(Transport):
                 await self._check_port(error)
                 raise
             check_replies(replies, runs_scripts=runs_scripts, is_discovered=is_discovered)
+            if self._url.needs_persistence:
+                check_persistence(replies)
             # With Redis Sentinel, durable requests wait for a replica as soon as one exists.
             if required or (is_discovered and required is None):
                 check_replication(await self._probe(REPLICATION_PROBES))

@@ -4,7 +4,7 @@
 |---|---|---|
 | `fog:result:<task id>` | string | The JSON of a `TaskResult` |
 | `fog:result:<task id>.django` | string | The Django backend's state of the task, as a `TaskResult` |
-| `fog:cancelled` | sorted set | `<generation>:<task id>`, scored by expiry time |
+| `fog:cancelled` | sorted set | `<generation>:<task id>`, scored by expiry time (see `fogactors.store.pending`) |
 """
 
 from __future__ import annotations
@@ -20,19 +20,15 @@ from msgspec.structs import replace
 from fogactors.errors import MessageTooLarge
 from fogactors.store.budget import Backpressure, FlowBackpressure
 from fogactors.store.finished import chunks_of
+from fogactors.store.pending import PENDING_TTL_S
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, notification_of
 from fogactors.wire.messages import TaskMessage, TaskResult
 
-RESULT_TTL_S: Final = 900.0
+RESULT_TTL_S: Final = 86_400.0
 """The default result TTL in seconds. Duplicate results for a task are ignored during this time."""
-CANCEL_KEEP_S: Final = 7 * 24 * 3600.0
-"""The default lifetime of a cancellation in seconds.
-
-The lifetime is long because a task can be delayed for days.
-"""
 RESULT_PREFIX: Final = "fog:result:"
 DJANGO_STATE: Final = ".django"
 """The suffix of the ID under which the Django backend stores a task's state."""
@@ -130,6 +126,7 @@ class ResultOperations(Operations):
             is_provisional=is_provisional,
             mark=result.submission or "",
             chunks=chunks_of(finished),
+            is_discarded=result.state == "cancelled" and not task_id.endswith(FLOW),
             **_storing(result, result.result_ttl or ttl_s),
         )
         if reply == MUST_WAIT:
@@ -246,9 +243,11 @@ class ResultOperations(Operations):
         await _REUSE.run(self.transport, "reuse an ID", result_key=result_key(task_id), chunk=chunks_of([(task_id, 0)]))
 
     async def cancel(
-        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = PENDING_TTL_S
     ) -> TaskResult | None:
         """Record a result with the state `cancelled`, and remember the cancellation for `keep_s` seconds.
+
+        By default, it is remembered until a worker has discarded the task's message, or the task cannot arrive.
 
         Returns:
             The stored result. If the task had already finished, no cancellation is kept, and the return value is the
@@ -260,7 +259,7 @@ class ResultOperations(Operations):
             cancelled=CANCELLED,
             keep_ms=ttl_ms(keep_s),
             chunk=chunks_of([(result.task_id, result.generation)]),
-            **_storing(result, ttl_s),
+            **_storing(result, result.result_ttl or ttl_s),
         )
         return None if stored is None else decode(stored, TaskResult)
 
@@ -299,7 +298,7 @@ class ResultOperations(Operations):
                 self.transport,
                 "restore the cancellations",
                 cancelled=CANCELLED,
-                keep_ms=ttl_ms(CANCEL_KEEP_S),
+                keep_ms=ttl_ms(PENDING_TTL_S),
                 members=members[start : start + FINISHED_BATCH],
             )
 

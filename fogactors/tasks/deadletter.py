@@ -78,6 +78,23 @@ def from_task(
     )
 
 
+def from_unsent(task: TaskMessage, error: Exception, at: datetime) -> DeadLetter:
+    """Return the dead letter for a task that an outbox has confirmed, but cannot publish."""
+    return DeadLetter(
+        id=task.id,
+        reason="rejected",
+        body=encode(task),
+        error=error_info(error),
+        task_id=task.id,
+        name=task.name,
+        origin=task.origin,
+        first=task.created,
+        last=at,
+        correlation_id=task.correlation_id,
+        traceparent=task.traceparent,
+    )
+
+
 def from_input(name: str, body: bytes, error: Exception, at: datetime) -> DeadLetter:
     """Return the dead letter for malformed input from another system."""
     return DeadLetter(

@@ -1,8 +1,8 @@
 """Retry policies and functions that compute retry delays. The policy class is modeled on Procrastinate's.
 
 Retries and delayed tasks wait in the delay queues `retry.<seconds>`. Each queue has a fixed TTL, because in a shared
-queue a message with a long delay would block those with shorter ones. `step_for` and `close_enough` split a long delay
-into several passes through these queues.
+queue a message with a long delay would block those with shorter ones. `step_for` splits a long delay into several
+passes through these queues, and the consumer waits for the last fraction of a second.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MIN_DELAY_S: Final = 0.1
 """The minimum retry delay in seconds. It prevents jitter from making a failing task retry in a tight loop."""
 
 MIN_STEP_S: Final = 1.0
-"""The TTL of the shortest delay queue, in seconds. A task that is due within this time runs immediately."""
+"""The TTL of the shortest delay queue, in seconds. A task that is due sooner waits in its worker."""
 MAX_DELAY_S: Final = 31_536_000.0
 """The maximum delay in seconds (one year). Longer delays are rejected because they could overflow a `datetime`."""
 
@@ -269,16 +269,6 @@ def step_for(rest_s: float, steps: Sequence[int]) -> int:
     its delay queue early is simply delayed again.
     """
     return steps[max(0, bisect_right(steps, rest_s) - 1)]
-
-
-def close_enough(rest_s: float) -> bool:
-    """Return whether a task that is due in `rest_s` seconds may run now.
-
-    A task may start up to one second early. With this fixed tolerance, a task that is delayed by less than a day is
-    republished twelve times on average. A tolerance of 10% of the delay would save only two republishes, but could
-    start a task scheduled for tomorrow two hours early.
-    """
-    return rest_s <= MIN_STEP_S
 
 
 def backoff_for_hops(hops: int) -> float:

@@ -530,14 +530,15 @@ class TaskDef[**P, R]:
             deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
                 the task expires without running. The deadline includes the delay, so it must be longer than the delay.
             discard_expired: Whether a task that misses its deadline is discarded instead of becoming a dead letter.
-            delay_s: The number of seconds between submission and the start of the task, up to one year. The task may
-                start up to one second early.
+            delay_s: The number of seconds between submission and the start of the task, up to one year. The task
+                never starts earlier.
             not_before: The start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
             id: The task's ID, instead of a generated one. It has up to 200 letters, digits and `_ . : -`. Tasks with
                 the same ID share one outcome for as long as its result is kept. Anyone who can guess the ID can read
                 the result, so prefer a random UUID.
             idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with
                 the same key again returns the handle of the first submission instead of creating a new task.
+                With different arguments, it raises `IdempotencyConflict`.
             unique: Set to `"args"` to prevent duplicates with equal arguments. An explicit `idempotency_key` takes
                 precedence.
             unique_s: How long an idempotency key, or a unique task that has succeeded, prevents duplicates, in seconds

@@ -19,11 +19,6 @@ The margin leaves time to kill a task and save its result. RabbitMQ 4.0 checks t
 TIME_LIMIT_S: Final = 1500.0
 """The default time limit for one attempt, in seconds."""
 
-STEP_TTL_S: Final = 7 * _DAY_S
-"""The default time to live for an unfinished task's step results, in seconds.
-
-The value matches the retention period for dead letters.
-"""
 DRAIN_S: Final = 20.0
 """The default number of seconds that in-progress tasks are given to finish after their worker is asked to stop."""
 

@@ -542,6 +542,7 @@ async def fog(
             registry=registry,
             store=wrap_store(role_clients.store),
             create_bus=create_bus,
+            read_backlogs=role_clients.read_backlogs,
             create_pool=lambda size, idle_limit: FailingPool(size, idle_limit, failures, timings=timings),
             executor=configure,
             heartbeat=heartbeat,

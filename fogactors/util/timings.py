@@ -118,6 +118,8 @@ class Timings(Struct, frozen=True, kw_only=True):
     """Interval between purges of expired dead letters."""
     budget_s: float = 10.0
     """Interval at which the reaper frees memory in the store and reads its usage."""
+    horizon_s: float = 120.0
+    """Interval at which the reaper checks which queues are empty, so that it can reclaim the data of purged tasks."""
     payload_idle_s: float = 60.0
     """Time for which a payload is kept after its last holder has expired, so that another message can reuse it."""
     payload_lease_s: float = 120.0

@@ -168,7 +168,7 @@ _RECORD: Final = (
     "~fog:history:limits +hmget",
     # Any of these roles may be the first to notice that the store has lost data.
     "~fog:loss:* +get +sismember +type +zcard +zcount +zrange +zscore +del +pexpire +zadd +zremrangebyrank",
-    "~fog:cancelled +zscore",
+    "~fog:cancelled +zscore +zadd",
 )
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
@@ -185,7 +185,6 @@ _EXECUTE: Final = (
     "~fog:paused +smembers",
     "~fog:healthy:* ~fog:status:* +get +del +set",
     _READ_CANCELLED,
-    "~fog:cancelled +zadd",  # Executors write back the cancellations that the store has lost.
     *_HEARTBEATS,
 )
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
@@ -225,6 +224,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         write=(RESULTS, REPLIES, METRICS, DLQ_STREAM, DLX, TASKS, TASK_QUEUES, *_RETRY),
         read=(CONTROL, DLQ, DLQ_STREAM, RESULTS_PENDING),
         control=True,
+        broker_tags=("management",),  # It lists the queues to prove that a task cannot arrive.
         redis=(
             *_RECORD,
             *_HEARTBEATS,
@@ -234,6 +234,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:budget:ledger +zrange",
             "~fog:keys:* +hgetall +hdel +unlink",
             "~fog:cancelled +zcard +zrange +zrem",
+            "+scan",  # It reviews the data of pending tasks. See `fogactors.store.pending`.
+            _LIST_SITES,
             "~fog:history:limits +hset",
             "~fog:sites:release:* +pttl",  # The payloads of a release are kept for as long as its manifest exists.
             # The reaper replaces the shared keys that have the wrong type. See `fogactors.store.damage`.

@@ -542,7 +542,7 @@ class Arguments:
         struct = self._struct or self.validate()
         try:
             sent = struct(*args, **kwargs)
-            raw = to_json(sent)
+            raw = to_json(self._with_sorted_sets(sent))
             # The encoder does not check types, so decode its output to validate the arguments. An argument of the wrong
             # type then raises an error in the caller instead of producing a dead letter later.
             received = self._decoder.decode(raw)
@@ -551,6 +551,14 @@ class Arguments:
         except BAD_VALUE as error:
             raise ValueError(_explain(error)) from error
         return Raw(raw)
+
+    def _with_sorted_sets(self, arguments: Struct) -> Struct:
+        """Replace sets with sorted lists. Their order differs between processes, but a repeated request must match."""
+        for name in self.parameters:
+            value: Any = getattr(arguments, name)
+            if type(value) in (set, frozenset):
+                arguments = msgspec.structs.replace(arguments, **{name: sorted(value, key=to_json)})
+        return arguments
 
     def encode_partial(self, kwargs: dict[str, Any]) -> Raw:
         """Encode a subset of a call's arguments. Raises `ValueError` if they are invalid."""

@@ -975,6 +975,7 @@ class ActorMessage(Struct, kw_only=True, omit_defaults=True):
         holder: In an outbox, the name under which an actor holds the result of the task or flow.
         depth: The length of the chain of turns that led to this message, or 0 if it was not sent by a turn.
         site: The edge site that sent the message, as verified by its gateway.
+        is_conflict: Whether the store has found that the idempotency key belongs to a different request.
     """
 
     schema: str = _schema("actor/1")
@@ -994,6 +995,7 @@ class ActorMessage(Struct, kw_only=True, omit_defaults=True):
     traceparent: Text | None = None
     headers: Headers | None = None
     site: Text | None = None
+    is_conflict: bool = False
 
 
 class ActorReply(Struct, kw_only=True, omit_defaults=True):

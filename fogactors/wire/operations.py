@@ -32,6 +32,7 @@ class CancelRequest(Struct, frozen=True, array_like=True, tag="Cancel"):
     task_id: Id
     name: Annotated[str, Meta(max_length=1000)] = ""
     wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
+    result_ttl: Annotated[float, Meta(gt=0, le=1e9)] | None = None
 
 
 class Where(Struct, frozen=True, array_like=True, tag=True):

@@ -54,7 +54,7 @@ REDIS_SCHEMES: Final = {
 """The schemes of a Redis URL, each with the scheme that redis-py uses for the same kind of connection."""
 
 _SENTINEL_FORM: Final = "redis+sentinel://user:password@host1:26379,host2:26379,host3:26379/<primary name>/0"
-_OWN_OPTIONS: Final = ("min_replicas", "sentinel_username", "sentinel_password")
+_OWN_OPTIONS: Final = ("min_replicas", "sentinel_username", "sentinel_password", "persistence")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,7 @@ class RedisUrl:
         primary_name: The name under which Redis Sentinel monitors the primary. Empty for a single server.
         sentinel_login: The login for Redis Sentinel, in the same format as `login`.
         min_replicas: The number of replicas that must confirm a durable request, if the URL specifies it.
+        needs_persistence: Whether to reject a server that does not write its data to disk.
     """
 
     scheme: str
@@ -80,6 +81,7 @@ class RedisUrl:
     primary_name: str
     sentinel_login: str = field(repr=False)
     min_replicas: int | None
+    needs_persistence: bool
 
     def __str__(self) -> str:
         return self.path if self.scheme == "unix" else ",".join(self.addresses)
@@ -134,9 +136,11 @@ def parse_redis_url(url: str) -> RedisUrl:
     else:
         addresses = [_address(hosts or "localhost", 6379, "redis://user:password@host:6379/0")]
 
-    replicas, user, password = (options.pop(key, "") for key in _OWN_OPTIONS)
+    replicas, user, password, persistence = (options.pop(key, "") for key in _OWN_OPTIONS)
     if replicas and not replicas.isdecimal():
         raise ConfigError("min_replicas must be a number of replicas, as in ?min_replicas=1")
+    if persistence not in ("", "required", "optional"):
+        raise ConfigError("persistence must be required or optional, as in ?persistence=optional")
     if user and not password:
         raise ConfigError("sentinel_username requires sentinel_password")
     if "ssl_cert_reqs" in options:  # Celery also accepts the names of the constants in the `ssl` module.
@@ -155,6 +159,7 @@ def parse_redis_url(url: str) -> RedisUrl:
         primary_name=unquote(name),
         sentinel_login=sentinel_login,
         min_replicas=min_replicas,
+        needs_persistence=persistence != "optional",
     )
 
 

@@ -15,7 +15,7 @@ from fogactors.edge.site import Site
 from fogactors.errors import MessageTooLarge, QueueFull
 from fogactors.ops import enrollment
 from fogactors.runtime.config.settings import Settings
-from fogactors.tasks.payloads.config import MAX_AGE_S
+from fogactors.store.pending import REVIEW_S
 from fogactors.tasks.payloads.index import Shortage
 from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.topology import EVENTS, Binding, Queue, Topology
@@ -76,7 +76,7 @@ async def has_photos(site: Site, count: int) -> None:
 async def photos_after_cleanup(site: Site) -> int:
     """Delete every file that has no holder, and return the number of remaining files."""
     index = site.uplink.payloads.index
-    await index.sweep(Shortage(0, "result"), idle_s=1, max_age_s=MAX_AGE_S, dead_s=MAX_AGE_S)
+    await index.sweep(Shortage(0, "result"), None, idle_s=1, review_s=REVIEW_S, dead_s=REVIEW_S)
     return (await index.report()).size // PHOTO_BYTES
 
 
@@ -190,7 +190,7 @@ async def test_files_of_an_actors_events_are_freed_once_forwarded(tmp_path):
 async def wait_two_weeks(net: Network, site: Site, machine: Machine) -> None:
     """Let the senders' holders expire, and check that the backlog's only photo still exists."""
     await site.backlog.files.update_holders(site.uplink.payloads)
-    machine.sleep(2 * MAX_AGE_S)
+    machine.sleep(2 * REVIEW_S)
     assert await photos_after_cleanup(site) == 1
     clear_cache()
 

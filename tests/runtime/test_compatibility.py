@@ -51,10 +51,13 @@ async def test_worker_and_commands_exit_on_an_evicting_store(fog):
         assert "store_eviction" in (await findings(fog, evicting))[0]
 
 
-async def test_worker_warns_about_a_store_without_persistence(fog):
+async def test_store_without_persistence_is_rejected_unless_accepted(fog):
     async with started(RedisServer(config={"appendonly": "no"})) as redis:
-        reaper = await fog.role("dlq-reaper", STORE__URL=redis.url)
-        await reaper.line("appendonly")
+        volatile = replace(fog.services, redis_url=redis.url)
+        done = await fog.run("run", "dlq-reaper", services=volatile)
+        assert (done.code, done.said) == (2, [Mentions("appendonly yes", "?persistence=optional")])
+        assert "store_not_persistent" in (await findings(fog, volatile))[0]
+        reaper = await fog.role("dlq-reaper", STORE__URL=f"{redis.url}?persistence=optional")
         assert (await reaper.stop()).code == 0
 
 

@@ -17,6 +17,8 @@ from fogactors import (
     File,
     FlowFailure,
     FogError,
+    PermanentError,
+    Retry,
     RetryPolicy,
     Service,
     TaskFailure,
@@ -27,6 +29,7 @@ from tests.simulation.history import History
 from tests.simulation.world import CLOCK_UNIT_S, START, since_start_s
 
 ATTEMPTS = 3
+DAY_S = 86_400
 AT_ONCE = 2
 FAIR_RUN_S = 0.3
 RATE_PER_S = 4
@@ -56,7 +59,43 @@ def build(history: History, features: Collection[str], version: int, **urls: str
         _add_actors(app, history, version)
     if "sites" in features:
         _add_site(app, history, urls)
+    if "month" in features:
+        _add_readers(app, history)
     return app
+
+
+def _add_readers(app: SimpleNamespace, history: History) -> None:
+    """Define the code that reads a file after a long wait. See `month`."""
+
+    async def read(job: str, source: File) -> None:
+        with history.running("read", job) as run, source.open() as stream:
+            run.notes["content"] = stream.read().decode()
+
+    app.read = app.service.task(name="read")(read)
+    app.read_once = app.service.task(name="read_once", unique="args")(read)
+    app.read_daily = app.service.task(name="read_daily", rate="1/d")(read)
+
+    @app.service.task(name="read_after_step", retry=1)
+    async def read_after_step(job: str, source: File, retry_s: float = 0, ctx: Context = Context()) -> None:
+        async def step() -> None:
+            with history.running("step", job):
+                pass
+
+        await ctx.step("step", step)
+        if history.world.elapsed_s < DAY_S:
+            raise Retry(retry_s) if retry_s else PermanentError
+        await read(job, source)
+
+    @app.service.on("month.file.sent")
+    async def on_sent(event: Event[tuple[str, File]]) -> None:
+        await read(*event.data)
+
+    @app.service.actor(name="Reader")
+    class Reader(Durable):
+        async def read(self, job: str, source: File) -> None:
+            await read(job, source)
+
+    app.read_after_step, app.Reader = read_after_step, Reader
 
 
 def _add_site(app: SimpleNamespace, history: History, urls: dict[str, str]) -> None:

@@ -27,6 +27,9 @@ class Bug(NamedTuple):
 
 
 BUGS = {
+    "ignore-waiting-work": Bug(
+        '            if occupancy == "waiting":\n                continue\n', '            occupancy = "empty"\n'
+    ),
     "ack-before-result": Bug(
         "        unstored = await self._store.record_new(",
         "        for held, _ in batch:\n"

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from fogactors import Service
 from fogactors.contrib.sqlalchemy import Outbox
 from fogactors.service.outbox.table import Queries
+from fogactors.tasks.task import TaskCall
 
 
 class InlineOutbox(Outbox):
@@ -19,6 +20,15 @@ class InlineOutbox(Outbox):
         metadata = sa.MetaData()
         super().__init__(service, self.engine, metadata)
         metadata.create_all(self.engine)
+
+    async def commit(self, call: TaskCall) -> None:
+        """Commit a row for the next sweep. Unlike `submit`, this can upload files without a thread."""
+
+        async def insert(row: dict) -> None:
+            with self.engine.begin() as connection:
+                connection.execute(self.table.insert().values(row))
+
+        await self._writer.write(call, insert)
 
     async def _run_queries[T](self, function: Callable[[Queries], T]) -> T:
         return self._transact(function)

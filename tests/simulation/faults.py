@@ -31,6 +31,7 @@ FAULTS = (
     "delete_topology",
     "slowdown",
     "lose_fair_queues",
+    "month",
 )
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
@@ -226,6 +227,9 @@ class Nemesis:
             up.set_clock(sign * self._rng.choice((1, 50, 10_000)) * CLOCK_UNIT_S)
             self._log(f"step the clock of up by {up.error_s:g} s")
             await self._correct_clock(seconds)
+
+    async def month(self, _: float) -> None:
+        """Do nothing yet. This fault follows all the others; see `tests.simulation.month`."""
 
     def _is_clock_settled(self) -> bool:
         """Return whether the clock of `up` is correct, and `up` has had time to notice that."""

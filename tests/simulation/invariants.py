@@ -25,6 +25,8 @@ class Guarantee(StrEnum):
     """The guarantees, as quoted from docs/reference/semantics.md."""
 
     FINISHES = "every confirmed task and flow finishes with the correct result"
+    KEPT = "Confirmed work ends only through its outcome, an operator's command, or an option that you set."
+    RECLAIMED_DATA = "The reaper deletes this data once the task provably cannot arrive"
     FIRST_RESULT = "The first result recorded for a task is kept."
     NO_RERUN = "Once a task's result is recorded, the task does not run again"
     RUN_LIMIT = "A task runs at most as many times as its retry policy allows, plus once for each crash"

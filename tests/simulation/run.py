@@ -9,6 +9,7 @@ from collections.abc import Coroutine
 from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -18,11 +19,16 @@ from fogactors import Settings
 from fogactors.embedded.store.remote import RemoteTransport
 from fogactors.errors import FogError
 from fogactors.features.limits.store import TASKS as LIMITED_TASKS
+from fogactors.ops.dlq import Operator, Selection
+from fogactors.runtime.connect import Clients, connect
+from fogactors.tasks.payloads.index import PayloadIndex
 from fogactors.testing import DeadLetters
 from fogactors.util.timings import Timings
+from tests.simulation.app import SITE
 from tests.simulation.faults import SLOW_SERVICE_S, Nemesis
 from tests.simulation.history import Violation
 from tests.simulation.invariants import Guarantee, check_history
+from tests.simulation.month import pass_months
 from tests.simulation.plan import Plan
 from tests.simulation.system import CLIENTS, REAPER, Role, System
 from tests.simulation.workload import ACCOUNTS, FEATURES, ChangedTask, Client, FinalState, Operation, Probe, retry
@@ -70,7 +76,8 @@ def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
         run.system.caches,
         patch("fogactors.tasks.payloads.cache._open", run.system.local_cache),
         # Delete idle payloads at once, so that deletions race with faults and with new uploads of the same payloads.
-        patch.object(Settings, "timings", Timings(payload_idle_s=0.0)),
+        patch.object(Settings, "timings", Timings(payload_idle_s=0.0, horizon_s=5.0)),
+        patch.object(Clients, "read_backlogs", lambda _: run.system.read_backlogs()),
         # Without a journal, the store can stand in for either a single Redis server or a replicated one.
         patch.object(RemoteTransport, "publishes_after_commit", not run.system.up and plan.seed % 2 == 1),
     ):
@@ -107,17 +114,22 @@ class _Run:
             if "slowdown" in self.plan.faults:
                 await self._check_recovery()
             await self._settle_and_verify()
+            if "month" in self.plan.faults and not history.violations:
+                process, client = next(iter(self._clients.items()))
+                await pass_months(client, partial(_call, process))
             orchestrator.cancel()
         await asyncio.gather(*(role.terminate() for role in system.roles.values()))
-        if "payloads" in self.plan.features and not history.violations:
-            await self._expire_payloads()
+        if ("payloads" in self.plan.features or "month" in self.plan.faults) and not history.violations:
+            await self._check_cleanup()
 
-    async def _expire_payloads(self) -> None:
-        """Skip a month in the store, and check that the reaper removes every payload.
+    async def _check_cleanup(self) -> None:
+        """Remove all work, skip a month in the store, and check that the reaper deletes the data that the work needed.
 
         The first round makes the reaper adopt the copies of interrupted deletions, and the second lets them expire.
         """
         reaper = Role(self.system, REAPER)
+        await asyncio.sleep(5)
+        await _call(next(iter(self._clients)), self._remove_work())
         for _ in range(2):
             await asyncio.sleep(25)
             self.system.keyspace._epoch += 30 * 86_400
@@ -125,6 +137,21 @@ class _Run:
         await reaper.terminate()
         left = self.system.stored_payloads()
         self.history.require(not left, Guarantee.PAYLOAD_CLEANUP, "", f"{len(left)} remain, such as {left[:3]}")
+        left = self.system.pending_data()
+        self.history.require(not left, Guarantee.RECLAIMED_DATA, "", f"{len(left)} remain, such as {left[:3]}")
+
+    async def _remove_work(self) -> None:
+        """Purge the queues as the broker's tools would, purge the dead letters, and cancel a mistyped ID."""
+        system = self.system
+        await retry(self._clients[system.world.current].app.service.handle("mistyped").cancel)
+        async with connect(system.settings(system.world.current), "cleanup") as clients:
+            bus = await clients.open_bus()
+            for queue in system.broker.depths():
+                if queue.startswith("work."):
+                    await bus.purge(queue)
+            await Operator(bus, clients.store).purge(Selection())
+            await clients.store.sites.remove(SITE)
+            await PayloadIndex(clients.store).unmark_outbox("shop")  # The simulated workers send no heartbeats.
 
     async def _start(self) -> None:
         """Wait until the workers have declared their queues and the schedule, and then connect the clients."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import anyio
 
+from fogactors.bus.backlogs import QueueBacklog
 from fogactors.bus.connect import sharing_connections
 from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
 from fogactors.core.scopes import background
@@ -33,7 +34,8 @@ from fogactors.runtime.program import Program
 from fogactors.service.client.offload import open_delivery
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
-from fogactors.store.results import result_key
+from fogactors.store.pending import FOREVER_S
+from fogactors.store.results import CANCELLED, result_key
 from fogactors.store.sites import DEFAULT_MAX_RATE, Enrollment
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.cache import Cache
@@ -67,6 +69,7 @@ class System:
 
     Attributes:
         version: The version of the application that a new worker runs.
+        stopped: The nodes whose processes are not restarted.
         roles: The current process on each node that runs a worker, a reaper or the edge site.
         up: The machine that runs the servers, if the plan uses `fogactors up`.
         worker_exits, site_exits: The times at which a worker, or the edge site, has exited.
@@ -88,6 +91,7 @@ class System:
         self.site_exits: list[float] = []
         self.site_backlog = lambda: 0
         self.version = 1
+        self.stopped: set[str] = set()
         self.roles: dict[str, Role] = {}
         self.worker_exits: list[float] = []
         self.up = Up(self, self._serve) if plan.uses_up else None
@@ -138,9 +142,17 @@ class System:
         keys = [key.decode() for key in self.keyspace.execute("KEYS", "fog:payload:*") if key != STATE.encode()]
         return keys + ([each.name for each in Path(self.up.directory.name, FOLDER).iterdir()] if self.up else [])
 
+    def pending_data(self) -> list[str]:
+        """Return the cancellations and the keys that wait for a task."""
+        cancellations = self.keyspace.execute("ZRANGE", CANCELLED, 0, -1)
+        keys = [key for key in self.keyspace.execute("KEYS", "fog:*") if key != CANCELLED.encode()]
+        waiting = [key for key in keys if self.keyspace.execute("PTTL", key) > FOREVER_S * 500]
+        return [each.decode() for each in (*cancellations, *waiting)]
+
     def application(self, version: int, **urls: str) -> SimpleNamespace:
-        app = build(self.history, self.plan.features, version, **urls)
-        if "outbox" in self.plan.features:
+        features = {*self.plan.features, *(("month", "outbox") if "month" in self.plan.faults else ())}
+        app = build(self.history, features, version, **urls)
+        if "outbox" in features:
             app.outbox = InlineOutbox(app.service, Path(self.caches.name, "shop.db"))
         return app
 
@@ -181,6 +193,18 @@ class System:
             if node not in REAPERS:
                 (self.site_exits if node == SITE else self.worker_exits).append(self.world.elapsed_s)
             await asyncio.sleep(self._rng.uniform(0.1, 6))
+            while node in self.stopped:  # noqa: ASYNC110
+                await asyncio.sleep(1)
+
+    async def stop(self, nodes: Collection[str]) -> None:
+        """Stop the processes on some nodes, until they are removed from `stopped`."""
+        self.stopped.update(nodes)
+        await asyncio.gather(*(role.terminate() for node, role in self.roles.items() if node in nodes))
+
+    async def read_backlogs(self) -> dict[str, QueueBacklog]:
+        """Stand in for the management API."""
+        depths = self.broker.depths().values()
+        return {each.name: QueueBacklog(each.ready, each.unsettled, each.stalled) for each in depths}
 
     async def _run_broker(self, process: Process) -> None:
         async with MemoryBroker().running() as broker:

@@ -24,6 +24,7 @@ FOCUS = {
     "newest-first": ("--features", "limits"),
     "reclaim-any-task": ("--features", "sites"),
     "never-reclaim": ("--features", "sites"),
+    "ignore-waiting-work": ("--faults", "month"),
     "no-turns": ("--features", "limits"),
     "no-backup": ("--features", "limits", "--faults", "lose_fair_queues"),
 }
@@ -41,6 +42,12 @@ def test_fixed_seeds_violate_no_guarantee(first):
     done = simulate("--seed", first, "--seeds", SEEDS_PER_TEST)
     assert done.returncode == 0, done.stdout
     assert done.stdout.startswith(f"{SEEDS_PER_TEST} of {SEEDS_PER_TEST} seeds passed")
+
+
+@pytest.mark.system
+def test_work_in_every_kind_of_wait_survives_two_months():
+    done = simulate("--seeds", 2, "--seconds", 3, "--features", "sites", "--faults", "month,restart_up")
+    assert done.returncode == 0, done.stdout
 
 
 def test_fixed_seeds_use_every_feature_and_fault():

@@ -32,8 +32,8 @@ from tests.simulation.system import System
 ACCOUNTS = ("a", "b", "c", "d")
 CANCEL_S = 5.0
 CALL_S = 5.0
-EARLY_S = 1.1
-"""How early a delayed task may start: one second, plus the error in the estimate of the store's clock."""
+EARLY_S = 0.05
+"""How early a delayed task may start: the error in the submitter's estimate of the store's clock."""
 CLOCK_ERROR_S = 0.3
 """The error in the estimates of the store's clock that can change the order of a timer and a message."""
 CRASHES = 4

@@ -24,7 +24,7 @@ from fogactors.embedded.store.commands import COMMANDS
 from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
 from fogactors.features.actors.export import copy_actor
 from fogactors.features.actors.inspection import ActorInspection
-from fogactors.features.actors.store import ActorStore, Batch, HostStep, Replies, TurnReport, reply_channel
+from fogactors.features.actors.store import ActorStore, Batch, BatchItem, HostStep, Replies, TurnReport, reply_channel
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
@@ -40,6 +40,7 @@ from fogactors.store.client import FeatureStore
 from fogactors.store.damage import DamageReport
 from fogactors.store.idempotency import SHARD_PREFIX, compact_location
 from fogactors.store.loss import DataLoss, marked_flow_id
+from fogactors.store.pending import PENDING_TTL_S, Horizon, PendingStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sites import Enrollment
 from fogactors.store.statuses import StatusUpdate
@@ -186,7 +187,7 @@ head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
 sequence = small.map(lambda number: Mirror.START_S * 10**6 + number)
 copy = small.map(lambda hops: encode(TaskMessage(id=f"{FLOW}.1", name="n", created=AT, hops=hops)))
 address = one("s/A/a", "s/A/é b", "s/B/a")
-item = st.tuples(address, one("{}", '"é"'), one("", "once"))
+item = st.builds(BatchItem, address, one("{}", '"é"'), one("", "once"), one("", "a", "b"))
 batch = st.builds(Batch, name, one(1, 2, 3), one(0, 0, 1, 2), st.lists(item, min_size=1, max_size=2))
 report = st.builds(
     TurnReport,
@@ -221,6 +222,8 @@ actor_step = st.builds(
     one("", "[]"),
     st.lists(address, max_size=2),
 )
+
+horizon = one(0, 2**42)
 
 FAULTS = [
     call("transport.advance", one(0.125, 1, 3, 35, 200)),
@@ -281,6 +284,9 @@ FEATURES = [
         call("flows.reserve", flow, one(1), one(0, 1), one("x", "y"), one(RETURNED)),
         call("flows.stage", flow, one(1), one(0, 1), one("x", "y"), one(RETURNED), is_last=st.booleans()),
         call("flows.close", flow, seconds, one(0, 1), seconds),
+        call("flows.close", flow, seconds, one(0, 1)),
+        call("flows.release_failed", flow, horizon | st.none()),
+        call("flows.reclaim", horizon),
         call("flows.resume", flow, one(0, 1), one(1, 2)),
         call("flows.edit", flow, one(1, 2), one(0, 1), copy),
         call("flows.resumed"),
@@ -296,10 +302,13 @@ FEATURES = [
         call("transport.execute", one("HSET"), one("fog:budget:usage"), one("idempotency_keys"), one(200_000)),
         call("sweep_keys", one(int(compact_location("a")[0].removeprefix(SHARD_PREFIX)))),
         call("claim_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
+        call("claim_many", st.tuples(st.tuples(name, task, seconds | one(3600))), st.tuples(name)),
         call("confirm_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
         call("steps.put", task, name, one("1", '"é"'), seconds),
         call("steps.get", task, name),
         call("steps.expire", task, seconds | one(0)),
+        call("steps.renew", task, seconds | one(PENDING_TTL_S)),
+        call("steps.reclaim", horizon, seconds),
         call("notify", name, name),
         call("check_writable"),
         call("read_clock"),
@@ -309,6 +318,11 @@ FEATURES = [
         call("unique.confirm", name, task, seconds, one(0, 1.5)),
         call("unique.renew", name, task, one(0, 1), seconds, seconds | one(0), may_acquire=st.booleans()),
         call("unique.release", name, task),
+        call("unique.claim", name, task, one(PENDING_TTL_S), seconds),
+        call("unique.reclaim", horizon),
+        call("pending.now_ms"),
+        call("pending.keys", one("fog:unique:task:*")),
+        call("pending.reclaim_cancellations", horizon),
         call("record", result, ttl_s=seconds),
         call("cancel", results(task, "cancelled")),
     ],
@@ -429,7 +443,11 @@ FEATURES = [
         call("payloads.finish", task),
         call("payloads.find", payload),
         call("payloads.adopt", one("url"), st.lists(stored_copy.map(attrgetter("name")), max_size=2), seconds),
-        call("payloads.sweep", shortage, idle_s=seconds, max_age_s=seconds, dead_s=seconds),
+        call("payloads.sweep", shortage, one(None, Horizon()), idle_s=seconds, review_s=seconds, dead_s=seconds),
+        call("payloads.request_space", one(Shortage(1, "disk"))),
+        call("payloads.mark_outbox", name),
+        call("payloads.unmark_outbox", name),
+        call("payloads.outboxes"),
         call("payloads.report", one("", "é")),
         call("payloads.has_folder"),
         call("payloads.readers", one("shop", "*")),
@@ -462,6 +480,7 @@ def add_features(store: Store) -> None:
     store.flows = FlowStore(store)
     store.limits = WaitingStore(store)
     store.unique = UniqueStore(store)
+    store.pending = PendingStore(store.transport)
     store.steps = StepStore(store)
     store.payloads = PayloadIndex(store)
     store.schedules = ScheduleStore(store)

@@ -89,7 +89,7 @@ for operation, roles in {
     "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter", "site-gateway"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),
     "history_read": READERS,
-    "site_names": (*READERS, "metrics-sink"),
+    "site_names": (*READERS, "dlq-reaper", "metrics-sink"),
     "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},
     "free_payloads": ("dlq-reaper", "admin", "redis-admin"),
     "limit_backlogs": (*READERS, "dlq-reaper", "metrics-sink", "task-worker"),
@@ -149,8 +149,8 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         assert await PayloadIndex(store).readers("shop") == {"none"}
 
     async def free_payloads() -> None:
-        await store.record(replace(RESULT, state="failed", generation=1))
-        await PayloadIndex(store).sweep(Shortage(1 << 40, "result"), idle_s=0, max_age_s=60, dead_s=60)
+        await store.record(replace(RESULT, generation=1))
+        await PayloadIndex(store).sweep(Shortage(1 << 40, "result"), None, idle_s=0, review_s=60, dead_s=60)
         assert not await PayloadIndex(store).find(content_id(b"data"))
 
     return {

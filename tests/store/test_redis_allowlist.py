@@ -25,7 +25,7 @@ HOLDERS = f"{EXECUTORS} site-gateway"
 PURGERS = "operator dlq-reaper"
 RELEASE = "exists lpop smembers srem unlink"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator site-gateway"
-FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire zadd zrem zscore"
+FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire pttl zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
 FAIR_QUEUES = (
     "get hdel hget hincrby hkeys hlen hmget hset publish set subscribe unlink zadd zcard zrange zrem zscan zscore"
@@ -58,7 +58,7 @@ ALLOWED = {
         f"{SUBMITTERS} task-worker": "del type zadd zcard zrange zrem",
         f"{EXECUTORS} operator": "type zadd zscan",
         "dlq-reaper": "zcard zrange zrem",
-        RECORDERS: "zscore",
+        RECORDERS: "zadd zscore",
     },
     "fog:loss:marks": {RECORDERS: LOSS},
     "fog:loss:survivors": {RECORDERS: LOSS, "dlq-reaper": "sadd"},
@@ -81,13 +81,12 @@ ALLOWED = {
         SUBMITTERS: "get set type",
     },
     "fog:unique:lock:a": {RECORDERS: "del get pttl", f"{EXECUTORS} {SUBMITTERS}": "set"},
-    "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl"},
+    "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "unlink"},
     "fog:flow:a.flow:ready": {
         RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",
-        f"{EVICTORS} {PURGERS}": "pttl",
     },
-    "fog:flow:resumed": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl", "dlq-reaper": "zrange"},
-    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink zcard", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
+    "fog:flow:resumed": {RECORDERS: FLOW, EVICTORS: "unlink", "dlq-reaper": "zrange"},
+    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "unlink zcard", "dlq-reaper": "zrange zscan"},
     "fog:window:waiting:a": {
         RECORDERS: "hmget hset pexpire unlink zadd zcard zrank zrem zscore",
         HOLDERS: "zpopmin zremrangebyscore",
@@ -131,16 +130,17 @@ ALLOWED = {
     "fog:actor:outboxes:a/B": {**RUN_ACTORS, COUNTERS: "llen", "operator": "lindex lrange ltrim"},
     "fog:actor:crashes:a": {**RUN_ACTORS, "operator": "hdel hget"},
     "fog:actor:holders:a": {**RUN_ACTORS, "operator": "hdel hget hscan"},
-    "fog:actor:fence:a": {**RUN_ACTORS, "operator": "hscan hset"},
+    "fog:actor:fence:a": {**RUN_ACTORS, COUNTERS: "hscan", "operator": "hset"},
     "fog:actor:watched:a": {**RUN_ACTORS, READERS: "set", "operator": "exists"},
     "fog:actor:changes:a": {**RUN_ACTORS, READERS: "subscribe", "operator": "publish"},
-    "fog:actor:lease:a": {**RUN_ACTORS, "operator": "exists"},
+    "fog:actor:lease:a": {**RUN_ACTORS, COUNTERS: "exists"},
     "fog:actor:wakeups:a": {
         "task-worker": f"{RUN_ACTORS['task-worker']} zscore",
-        "operator": "zadd zcount zrem zscore",
+        COUNTERS: "zcount",
+        "operator": "zadd zrem zscore",
     },
     "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", READERS: "hget hscan", "operator": "hdel"},
-    "fog:actor:timers:a": {**RUN_ACTORS, RECORDERS: "zadd", "operator": "zcount zrem zscore"},
+    "fog:actor:timers:a": {**RUN_ACTORS, RECORDERS: "zadd", COUNTERS: "zcount", "operator": "zrem zscore"},
     "fog:actor:held:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore", "operator": "zrem"},
     "fog:damage:reports": {
         f"{EXECUTORS} dlq-reaper node-sentinel heartbeat event-subscriber": "hlen hset",
@@ -171,7 +171,7 @@ ALLOWED = {
         f"{READERS} site-gateway": "hgetall",
         "site-gateway": "hsetnx publish subscribe",
         "operator": "publish",
-        "operator metrics-sink": "hkeys",
+        "operator dlq-reaper metrics-sink": "hkeys",
     },
     "fog:sites:orders": {"operator site-gateway": "hgetall", "operator": "hset"},
     "fog:sites:release:a": {"operator site-gateway": "get", "operator": "del set", "dlq-reaper": "pttl"},
@@ -221,6 +221,7 @@ for shared in [key for key in ALLOWED if key.removeprefix("fog:").startswith((*S
 ALLOWED_EVERYWHERE = {
     " ".join(ACCESS_ROLES): "client|setname ping select time wait",
     PROCESSES: "exec multi",
+    "dlq-reaper": "scan",
     f"{TRANSFERRERS} metrics-sink": "info",
     f"{TRANSFERRERS} metrics-sink node-sentinel": "evalsha script|load",
     "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())

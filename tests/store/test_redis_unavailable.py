@@ -76,7 +76,7 @@ async def test_outage_lasts_until_redis_has_loaded_its_data(fog):
         async with redis.asyncio.from_url(server.url) as client:
             await client.mset({f"key-{n}": os.urandom(100) for n in range(1000)})
             await client.save()
-        executor = await fog.executor()
+        executor = await fog.executor(STORE__URL=f"{server.url}?persistence=optional")
         await server.kill9()
         await executor.line("StoreOutageStarted")
         await server.restart()

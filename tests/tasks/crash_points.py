@@ -282,6 +282,7 @@ def context_of(
         registry=crash_tasks.registry,
         store=store,
         create_bus=create_bus,
+        read_backlogs=anyio.sleep_forever,
         create_pool=ProcessPool,
         executor=lambda tier: ExecutorConfig(node="node", tier=tier, unknown_for_s=2.0, **settings),
         now=now,

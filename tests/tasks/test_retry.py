@@ -16,7 +16,6 @@ from fogactors.tasks.retry import (
     Retry,
     RetryPolicy,
     Skip,
-    close_enough,
     delay,
     next_delay,
     step_for,
@@ -148,14 +147,9 @@ def test_delay_uses_longest_queue_that_fits(rest: float, step: int) -> None:
     assert step_for(rest, STEPS) == step
 
 
-@pytest.mark.parametrize(("rest", "ok"), [(1, True), (1.01, False), (-5, True), (6_553, False)])
-def test_task_may_start_one_second_early(rest: float, ok: bool) -> None:
-    assert close_enough(rest) is ok
-
-
 def _hops(planned_s: float) -> list[int]:
     rest, hops = planned_s, list[int]()
-    while not close_enough(rest):
+    while rest >= STEPS[0]:
         hops.append(step_for(rest, STEPS))
         rest -= hops[-1]
     return hops

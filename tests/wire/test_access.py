@@ -159,6 +159,7 @@ def test_user_has_broker_permissions_of_all_its_roles():
 
 def test_only_roles_that_inspect_the_cluster_have_management_tags():
     assert {role: tags(user(role)) for role in ACCESS_ROLES if tags(user(role))} == {
+        "dlq-reaper": ("management",),
         "metrics-sink": ("monitoring",),
         "node-sentinel": ("monitoring", "policymaker"),
         "operator": ("monitoring",),

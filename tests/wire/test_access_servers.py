@@ -23,16 +23,26 @@ import httpx2
 import pytest
 from pamqp.commands import Basic
 
-from fogactors import QueueTask, Service, TaskQueue, chain, gather
+from fogactors import QueueTask, Service, Settings, TaskQueue, chain, gather
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, NoSuchService, TopologyMismatch
+from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.messaging import Event, EventBus, RPCClient, RPCServer
 from fogactors.features.messaging.rpc_server import service_queue
+from fogactors.features.steps.store import StepStore
+from fogactors.runtime.config.settings import load
+from fogactors.runtime.program import Program
+from fogactors.store import RESULT_TTL_S
+from fogactors.store.pending import FOREVER_S
+from fogactors.util.clock import utc_now
+from fogactors.util.timings import Timings
 from fogactors.wire import Queue, Topology, fog_topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User, user_definitions
+from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import RESULTS_PENDING
 from fogactors.wire.work import work_queue
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.store import far
 from tests.store.walled import AclRedis
 from tests.support.errors import Mentions, raises
 from tests.support.fog import Fog, Services
@@ -148,6 +158,31 @@ async def client(walled: Walled, job: str) -> AsyncIterator[AmqpBus]:
 
 
 # -- required operations are allowed
+
+
+async def test_reaper_may_reclaim_the_data_of_a_purged_task(walled: Walled, monkeypatch):
+    """This test comes first, because it needs empty queues."""
+    user = walled.users["reaper"]
+    own = walled.services.as_user(user.name, user.password)
+    urls = {"BUS__URL": own.amqp_url, "BUS__MANAGEMENT_URL": own.management_url}
+    urls["STORE__URL"] = walled.redis.url_of("reaper")
+    settings = load(None, {f"FOGACTORS_{key}": url for key, url in urls.items()}, default_ok=True)
+    monkeypatch.setattr(Settings, "timings", Timings(horizon_s=0.5))
+    overdue_s = FOREVER_S - 3600
+    async with far.client(walled.redis.url) as store:
+        await store.cancel(TaskResult(task_id="a", name="", state="cancelled", finished=utc_now()), keep_s=overdue_s)
+        await StepStore(store).put("b", "step", "1", overdue_s)
+        await UniqueStore(store).claim("task args:1", "c", overdue_s, 0)
+        await store.join("fog:actor:types", "shop/Cart")
+
+        async def is_reclaimed() -> bool:
+            ttls_ms = [
+                await store.transport.command("read", "PTTL", key) for key in ("fog:steps:b", "fog:unique:task:c")
+            ]
+            return max(ttls_ms) <= RESULT_TTL_S * 1000 and not await store.cancelled()
+
+        async with Program.start(settings, ("dlq-reaper",)):
+            await eventually(is_reclaimed, "the reaper to delete the data")
 
 
 async def test_tasks_run_with_separate_user_per_role(fog: Fog, walled: Walled, tmp_path):

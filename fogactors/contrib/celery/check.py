@@ -28,7 +28,7 @@ _DIFFERENT: Final = {
     "task_send_sent_event": _EVENTS,
     "worker_send_task_events": _EVENTS,
     "worker_prefetch_multiplier": "has no effect; the prefetch count adapts to the duration of the tasks",
-    "worker_state_db": "has no effect; revocations are kept in the store for seven days",
+    "worker_state_db": "has no effect; revocations are kept in the store",
     "broker_transport_options": "has no effect, except for the connection retry options and Redis's priority order",
 }
 _REPLACED: Final = re.compile(r"(beat|broker|control|event|worker)_.*|task_.*(queue_type|delivery_mode)")

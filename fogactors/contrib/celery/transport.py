@@ -39,7 +39,6 @@ from fogactors.contrib.celery.termination import exit_if_terminated
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, StoreUnavailable
 from fogactors.service.link import probe_broker
 from fogactors.service.service import Service
-from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.util.entropy import random_hex
 from fogactors.util.forks import Process, current_process
 from fogactors.wire.messages import Priority
@@ -82,7 +81,7 @@ def submit(service: Service, app: Any, message: CeleryMessage, submission: str) 
             fields["long_time_limit"] = limit_s
     delay_s = message.seconds_until("eta") or 0.0
     if delay_s > 0:
-        fields["delay_s"] = delay_s + MIN_STEP_S  # Delays can expire this much early, but Celery never starts early.
+        fields["delay_s"] = delay_s
 
     if run is not None and (run.about.id != task_id or run.next is not None):
         run = None

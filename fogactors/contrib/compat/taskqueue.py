@@ -145,7 +145,7 @@ class TaskQueueOptions:
             broker's URL.
         source: The name of this worker or submitter, which also appears in the connection name. Defaults to the
             hostname and process ID.
-        result_ttl_s: Seconds to keep results. Defaults to 900.
+        result_ttl_s: Seconds to keep results. Defaults to one day.
         idempotency_ttl_s: Seconds to remember an idempotency key. Defaults to one day.
         publish_timeout_s: The timeout for each publish in seconds, including any wait for a connection. Defaults to 10.
         connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
@@ -386,12 +386,13 @@ class TaskQueue(Connected, TaskQueueOptions):
         """
         return await self.submitter.results.fetch(value)
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
         """Cancel a queued or running task. This requires a store. See `Handle.cancel`.
 
         Args:
             task_id: The task ID.
             name: The task name to record in the result. Empty by default.
+            result_ttl: How long to keep that result, in seconds. Defaults to the queue's `result_ttl_s`.
 
         Returns:
             The task's state after the request, and whether a worker was holding the task.
@@ -400,7 +401,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             StoreUnavailable: The cancellation could not be recorded.
             BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
         """
-        return await self.submitter.results.cancel(task_id, name=name)
+        return await self.submitter.results.cancel(task_id, name=name, result_ttl=result_ttl)
 
     async def where(self, task_id: str) -> TaskStatus:
         """Return the status of a task. See `Handle.status`.

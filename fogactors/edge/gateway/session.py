@@ -201,7 +201,9 @@ class SiteSession:
                 return await self._store.nodes.write_report(name, decode(request.report, SiteReport))
             case CancelRequest():
                 task_id = scoped(request.task_id, name)
-                cancellation = await center.tracker.cancel(task_id, name=request.name, wait_s=request.wait_s)
+                cancellation = await center.tracker.cancel(
+                    task_id, name=request.name, result_ttl=request.result_ttl, wait_s=request.wait_s
+                )
                 return await self._pack_status(cancellation)
             case Where():
                 status = await center.tracker.where(scoped(request.task_id, name))

@@ -72,6 +72,7 @@ from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, ErrorInfo, Reason
+from fogactors.wire.requests import conflict_error
 from fogactors.wire.roundtrip import check_unchanged, is_equal
 from fogactors.wire.work import actor_queue
 
@@ -224,10 +225,17 @@ class Activation:
             error = WorkerLost(f"{self._claim.crashes} workers died or froze while they held this message")
             await self._fail(body, message, error, "worker_lost")
             return
-        if has_references(message.args):
+        if message.is_conflict:
+            await self._reject_conflict(body, message)
+        elif has_references(message.args):
             await self._run_turn_with_files(body, message)
         else:
             await self._run_turn(body, message)
+
+    async def _reject_conflict(self, body: bytes, message: ActorMessage) -> None:
+        """Dead-letter a confirmed message whose key belongs to another request, without replacing that one's reply."""
+        error = conflict_error(f"actor {self.address}", message.idempotency_key)
+        await self._fail(body, replace(message, idempotency_key=None, reply_to=None, timeout_s=0.0), error, "rejected")
 
     async def _fill_from_timer(self, body: bytes, message: ActorMessage, due_ms: int) -> bool:
         """Fill in a due timer's message from the record. If nothing should run, remove it and return `False`."""
@@ -710,6 +718,7 @@ class Activation:
             id=random_hex(12),
             address=self.address,
             idempotency_key=None,
+            is_conflict=False,
             due_ms=None,
             sent_ms=None,
             holder=None,

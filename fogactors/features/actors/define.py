@@ -458,7 +458,8 @@ class ActorRef[A: "Durable"]:
             timeout: How long `ask` waits for the reply, in seconds. Defaults to 30.
             idempotency_key: A string of up to 200 characters that identifies a message to this actor. Until the key
                 expires, later messages with the same key are not handled, and `ask` returns the reply to the first
-                one. Keys expire after `[store] idempotency_ttl_s`, which is one day by default.
+                one. A different method or different arguments raise `IdempotencyConflict`. Keys expire after
+                `[store] idempotency_ttl_s`, which is one day by default.
             delay_s: The number of seconds after which the actor handles a `tell`, up to one year. Until then, the
                 message is one of the actor's timers.
 

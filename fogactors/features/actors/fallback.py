@@ -16,13 +16,14 @@ from fogactors.bus.base import Bus, Delivery
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core.scopes import background
 from fogactors.errors import BusError, StoreError, WireError
-from fogactors.features.actors.store import ActorStore, Batch
+from fogactors.features.actors.store import ActorStore, Batch, BatchItem
 from fogactors.features.actors.turn import reply_id
 from fogactors.tasks.declaration import Declaration
 from fogactors.util.timings import Timings
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorBatch, ActorMessage
+from fogactors.wire.requests import request_fingerprint
 from fogactors.wire.topology import WORK_PREFIX, Topology
 from fogactors.wire.work import actor_queue, work_topology
 
@@ -32,10 +33,13 @@ RETRY_S: Final = 0.2
 PREFETCH: Final = 16
 
 
-def batch_item(message: ActorMessage, body: bytes) -> tuple[str, str, str]:
+def batch_item(message: ActorMessage, body: bytes) -> BatchItem:
     """Return a message in the form that `Batch.items` requires."""
-    kept_reply_id = reply_id(message) if message.idempotency_key else ""
-    return message.address, body.decode(), kept_reply_id
+    if not message.idempotency_key:
+        return BatchItem(message.address, body.decode())
+    return BatchItem(
+        message.address, body.decode(), reply_id(message), request_fingerprint(message.method, message.args)
+    )
 
 
 @dataclass(eq=False)
@@ -111,7 +115,7 @@ class FallbackConsumer(ConsumerActor):
         batch = decode(body, ActorBatch)
         bodies = json.decode(batch.messages, type=list[Raw])
         items = [batch_item(json.decode(raw, type=ActorMessage), bytes(raw)) for raw in bodies]
-        for address, _, _ in items:
+        for address, *_ in items:
             if not (address.startswith(f"{self._service}/") and address.count("/") >= 2 and address.isprintable()):
                 raise WireError(f"{address!r} is not the address of an actor of service {self._service}")
         return Batch(batch.sender, batch.number, batch.after, items)

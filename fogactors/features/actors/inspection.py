@@ -22,6 +22,11 @@ INSPECTION_GRANTS: Final[RedisGrants] = {
         "~fog:actor:problems:* +hscan",
     ),
     # These selectors allow the detection of stalled and slow actors.
+    ("dlq-reaper",): (
+        "~fog:actor:fence:* +hscan",
+        "~fog:actor:lease:* +exists",
+        "~fog:actor:timers:* ~fog:actor:wakeups:* +zcount",
+    ),
     ("metrics-sink", "operator"): (
         "~fog:actor:fence:* ~fog:actor:holders:* +hscan",
         "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +lindex",

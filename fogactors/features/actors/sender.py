@@ -27,6 +27,7 @@ from fogactors.errors import (
     AskTimeout,
     BusError,
     FogError,
+    IdempotencyConflict,
     MailboxFull,
     ResultExpired,
     StoreError,
@@ -40,6 +41,7 @@ from fogactors.features.actors.store import (
     NOT_KEPT,
     ActorStore,
     Batch,
+    BatchItem,
     ReplyBatch,
     StateChanged,
     change_channel,
@@ -55,6 +57,7 @@ from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply
+from fogactors.wire.requests import conflict_error
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import actor_queue
 
@@ -78,7 +81,7 @@ _decode_reply: Final = json.Decoder(ActorReply).decode
 class _Call(Struct, eq=False):
     """A `tell` or an `ask` in progress. Its `outcome` is `None` once a tell is stored or an ask has timed out."""
 
-    item: tuple[str, str, str]
+    item: BatchItem
     size: int
     deadline: float
     """The event loop time at which an ask times out. It is infinite for a tell."""
@@ -237,10 +240,13 @@ class Sender:
         message.sent_ms = self._stamp()
         body = json.encode(message)
         check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
+        item = batch_item(message, body)
+        if any(call.item.fingerprint != item.fingerprint for call in self._waiting.get(item.reply_id, ())):
+            raise _conflict(item)  # Both asks would receive the same reply.
         deadline = math.inf
         if message.timeout_s:
             deadline = self._loop.time() + message.timeout_s
-        call = _Call(batch_item(message, body), len(body), deadline, self._loop.create_future())
+        call = _Call(item, len(body), deadline, self._loop.create_future())
         self._unsent.append(call)
         self._has_unsent.set()
         return call
@@ -410,7 +416,7 @@ class Sender:
         self._after = self._number
 
     async def _queue_batch(self, unsent: list[_Call]) -> None:
-        bodies = ",".join(call.item[1] for call in unsent)
+        bodies = ",".join(call.item.body for call in unsent)
         messages = Raw(f"[{bodies}]".encode())
         batch = ActorBatch(sender=self._id, number=self._number, after=self._after, messages=messages)
         assert self._bus is not None  # noqa: S101
@@ -426,16 +432,13 @@ class Sender:
             if not full:
                 return status != "early"
 
+            accepted: list[_Call] = []
             for call in unsent:
-                address, _, key = call.item
-                if address in full:
-                    limit = f"{MAILBOX_LIMIT} messages, or {MAILBOX_SHARE:.0%} of the store's memory if memory is low"
-                    text = f"the mailbox of actor {address} is full ({limit}), so the message was rejected"
-                    call.fail(MailboxFull(f"{text}; retry later, or run `fogactors actor show {address}`"))
-                elif key in full:
-                    text = "idempotency keys have reached their share of the store's memory"
-                    call.fail(StoreFull(f"{text}, so the message to {address} was rejected; run `fogactors status`"))
-            unsent[:] = [call for call in unsent if call.item[0] not in full and call.item[2] not in full]
+                if error := _rejection(call.item, full):
+                    call.fail(error)
+                else:
+                    accepted.append(call)
+            unsent[:] = accepted
         return True
 
     # -- replies
@@ -497,7 +500,13 @@ class Sender:
         """Deliver this sender's stored replies, and the replies that are kept for the given idempotency keys."""
         kept: dict[str, bytes] = {}
         for start in range(0, len(keyed), BATCH_MESSAGES):
-            kept |= await self._actors.kept_replies(keyed[start : start + BATCH_MESSAGES])
+            ids = keyed[start : start + BATCH_MESSAGES]
+            kept |= await self._actors.kept_replies([*ids, *(f"{id_}\n" for id_ in ids)])
+        for id_ in keyed:  # An ask that was queued in the broker has not been checked yet.
+            fingerprint = kept.pop(f"{id_}\n", b"").decode(errors="replace")
+            for call in self._waiting.get(id_, ()):
+                if fingerprint and fingerprint != call.item.fingerprint:
+                    call.fail(_conflict(call.item))
         # Read this sender's replies last and deliver them first, so that the original ask receives its reply even if
         # the store did not keep a copy for the idempotency key.
         for body in await self._actors.replies(self._id, self._take_received()):
@@ -507,5 +516,24 @@ class Sender:
                 self._deliver(_decode_reply(body))
                 continue
             for call in self._waiting.get(id_, ()):
-                text = f"actor {call.item[0]} has already handled a message with this idempotency key"
+                text = f"actor {call.item.address} has already handled a message with this idempotency key"
                 call.fail(ResultExpired(f"{text}, but the store had no memory for the reply; run `fogactors status`"))
+
+
+def _rejection(item: BatchItem, rejected: frozenset[str]) -> FogError | None:
+    """Return the error for a message that `Posted.full` lists, or `None` if the store can accept the message."""
+    address = item.address
+    if address in rejected:
+        limit = f"{MAILBOX_LIMIT} messages, or {MAILBOX_SHARE:.0%} of the store's memory if memory is low"
+        text = f"the mailbox of actor {address} is full ({limit}), so the message was rejected"
+        return MailboxFull(f"{text}; retry later, or run `fogactors actor show {address}`")
+    if item.reply_id in rejected:
+        text = "idempotency keys have reached their share of the store's memory"
+        return StoreFull(f"{text}, so the message to {address} was rejected; run `fogactors status`")
+    if f"{item.reply_id} {item.fingerprint}" in rejected:
+        return _conflict(item)
+    return None
+
+
+def _conflict(item: BatchItem) -> IdempotencyConflict:
+    return conflict_error(f"actor {item.address}", item.reply_id.rpartition("\n")[2])

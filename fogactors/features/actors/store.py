@@ -27,6 +27,7 @@ its mailbox until its turn commits. Senders append with `post`, and workers do e
 | `replies:<id>` | hash | The replies that a sender has not acknowledged, with one field for each step |
 | `watched:<address>`, `watched:<service>` | string | Keys that exist while a client waits for a state to change |
 | `reply:<id>` | string | The reply to a message that has an idempotency key. It is empty until the turn commits |
+| `reply:<id>\\n` | string | The fingerprint of that message's request |
 
 Fencing tokens are described in Martin Kleppmann's "How to do distributed locking" (2016). Times are in milliseconds.
 """
@@ -210,17 +211,22 @@ def record_bytes(address: str, record: bytes, timers: int) -> int:
     return RECORD_BYTES + len(address.split("/", 2)[2]) + len(record) + timers * (KEY_BYTES + len(address))
 
 
-class Batch(Struct, array_like=True):
-    """Messages from one sender. The store appends a batch only once, and only after the batch numbered `after`.
+class BatchItem(NamedTuple):
+    """An encoded message. Its reply ID and its fingerprint are empty unless it has an idempotency key."""
 
-    Attributes:
-        items: The address, the body and the reply ID of each message. The ID is empty without an idempotency key.
-    """
+    address: str
+    body: str
+    reply_id: str = ""
+    fingerprint: str = ""
+
+
+class Batch(Struct, array_like=True):
+    """Messages from one sender. The store appends a batch only once, and only after the batch numbered `after`."""
 
     sender: str
     number: int
     after: int
-    items: list[tuple[str, str, str]]
+    items: list[BatchItem]
 
 
 class Posted(NamedTuple):
@@ -228,12 +234,13 @@ class Posted(NamedTuple):
 
     Attributes:
         status: `stored` if the batch was appended, or `duplicates` if it was appended without the messages whose
-            idempotency keys were in use. Nothing was appended if the status is `full`, `keys_full` or `early` (the
-            previous batch has not arrived).
-        full: The addresses whose mailboxes are full, or the new idempotency keys if the status is `keys_full`.
+            idempotency keys were in use. Nothing was appended if the status is `full`, `keys_full`, `conflicts` or
+            `early` (the previous batch has not arrived).
+        full: The addresses whose mailboxes are full, the new reply IDs if the status is `keys_full`, or
+            `<reply ID> <fingerprint>` for each message whose key belongs to another request.
     """
 
-    status: Literal["stored", "duplicates", "early", "full", "keys_full"]
+    status: Literal["stored", "duplicates", "early", "full", "keys_full", "conflicts"]
     full: frozenset[str]
 
 

@@ -47,7 +47,7 @@ from fogactors.util.timings import Timings
 from fogactors.wire.calls import error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult, initial_hops
-from fogactors.wire.topology import DLQ_RETENTION_S, TASK_QUEUES, TASKS, WORK_PREFIX
+from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX
 
 if TYPE_CHECKING:
     from fogactors.tasks.executor.config import ExecutorConfig
@@ -71,7 +71,7 @@ class Advancer:
         emit: A function that receives log events.
         history: The writer for history records. The flow is recorded as the parent of its steps.
         timings: Internal timeouts and intervals.
-        failed_ttl_s: How long a failed flow is kept so that it can be resumed, in seconds.
+        failed_ttl_s: The limit in seconds on how long a failed flow is kept so that it can be resumed, or 0 for none.
     """
 
     bus: Publishes
@@ -82,7 +82,7 @@ class Advancer:
     emit: Callable[[FlowDelayed | FlowLost], None]
     history: HistoryWriter | None
     timings: Timings
-    failed_ttl_s: float = DLQ_RETENTION_S
+    failed_ttl_s: float = 0.0
 
     @classmethod
     def of(
@@ -335,8 +335,6 @@ def _result_of(state: FlowState, end: int, page: ResultPage | None, now: datetim
 
     if result.state == "succeeded":  # The last step may be in a returned flow that is newer than the head.
         result.result_ttl = state.head.result_ttl or last.result_ttl
-    elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
-        result.result_ttl = None
     return result
 
 

@@ -55,7 +55,7 @@ class _EmptyFlow:
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
         return TaskResult(task_id=task_id, name="", state="succeeded", value=self.result, finished=utc_now())
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
         return Cancellation(task_id=task_id, state="succeeded", found="not held", note="it had already succeeded")
 
     async def where(self, task_id: str) -> TaskStatus:

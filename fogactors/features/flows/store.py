@@ -49,7 +49,7 @@ generations are ignored from then on.
 together have used up their share, a result that would enlarge a flow waits in the broker instead. Partially finished
 flows could then deadlock, so the flow that crossed the limit becomes the *lead flow*, and may keep growing until it is
 closed. The lead flow may stall, so the last part of the share is reserved for flows that are smaller than the average.
-A closed flow counts as a result, and can be evicted.
+A closed flow counts as a result, and can be evicted, unless it is *protected* because a step has a dead letter.
 
 | Key | Type | Content |
 |---|---|---|
@@ -79,7 +79,7 @@ A closed flow counts as a result, and can be evicted.
 | `generation:<n>` | The generation of a resumed step, or of the flow for `START` |
 | `halted`, `halted:<i>` | The list of halted steps |
 | `last` | The node that has the flow's value, even if a failure has filled `END` |
-| `kept` | Whether `close` kept all keys |
+| `kept`, `protected` | Whether `close` kept all keys, and the size of a protected flow |
 
 Times are in milliseconds and use the store's clock.
 """
@@ -111,11 +111,13 @@ from fogactors.features.flows.model import (
     WindowTurn,
 )
 from fogactors.store.client import FeatureStore
+from fogactors.store.pending import REVIEW_S, PendingStore
 from fogactors.store.results import FollowUp
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import ttl_ms
 from fogactors.wire.access import EXECUTORS, RECORDERS, RedisGrants
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import FLOW, flow_key
 from fogactors.wire.messages import TaskMessage, TaskResult
 
 RESTORE_GAP: Final = 1_000_000
@@ -130,13 +132,13 @@ FLOW_GRANTS: Final[RedisGrants] = {
     RECORDERS: (
         # Recording the result of a step advances its flow.
         "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +persist +pexpire +zadd +zrem",
+        "~fog:flow:* +pttl",
         # This pattern excludes `fog:flow:due`, because that key would reveal the IDs of all flows.
         "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
         "~fog:window:* +hmget +zcard +zrank +zscore +hset +pexpire +unlink +zadd +zrem",
     ),
     (*EXECUTORS, "site-gateway"): ("~fog:window:* +zpopmin +zremrangebyscore",),
     ("dlq-reaper",): ("~fog:flow:due +zrange +zscan", "~fog:flow:resumed +zrange", "~fog:loss:survivors +sadd"),
-    ("dlq-reaper", "operator"): ("~fog:flow:* +pttl",),
 }
 
 _ADD: Final = LuaScript("flows/add")
@@ -151,6 +153,7 @@ _RESUME: Final = LuaScript("flows/resume")
 _LIST_RESUMED: Final = LuaScript("flows/list_resumed")
 _EDIT: Final = LuaScript("flows/edit")
 _CLOSE: Final = LuaScript("flows/close")
+_RELEASE: Final = LuaScript("flows/release")
 _DUE: Final = LuaScript("flows/due")
 _UNCLOSED: Final = LuaScript("flows/unclosed")
 _SIZES: Final = LuaScript("flows/sizes")
@@ -326,7 +329,8 @@ class FlowStore(FeatureStore):
             ttl_s: How long to keep the flow, in seconds.
             generation: The generation that has finished. If the flow has since been resumed or has fired a handler, it
                 stays open. With `None`, the flow is always closed, and cannot be resumed.
-            failed_ttl_s: The minimum time to keep a flow that can be resumed, in seconds.
+            failed_ttl_s: How long to keep a flow that can be resumed, in seconds. With 0, it is kept for a week, and
+                for as long as any of its steps has a dead letter.
         """
         await self._run(
             "close a flow",
@@ -334,8 +338,20 @@ class FlowStore(FeatureStore):
             flow_id,
             generation=generation,
             ttl_ms=round(ttl_s * 1000),
-            failed_ttl_ms=round(failed_ttl_s * 1000),
+            failed_ttl_ms=round((failed_ttl_s or REVIEW_S) * 1000),
+            waits_for_dead_letters=not failed_ttl_s,
         )
+
+    async def release_failed(self, flow_id: str, horizon_ms: int | None = None) -> None:
+        """Let a failed flow expire, unless a step has a dead letter or the flow's review time is after the horizon."""
+        await self._run("release a failed flow", _RELEASE, flow_id, horizon_ms=horizon_ms)
+
+    async def reclaim(self, horizon_ms: int) -> None:
+        """Release the failed flows whose dead letters no longer exist. See `fogactors.store.pending`."""
+        prefix = flow_key("")
+        async for keys in PendingStore(self.transport).keys(f"{prefix}*{FLOW}"):
+            for key in keys:
+                await self.release_failed(key.removeprefix(prefix), horizon_ms)
 
     async def resume(self, flow_id: str, step: int = START, generation: int = 0) -> Resumption:
         """Resume a failed flow by restarting its halted steps, and delete the flow's result.

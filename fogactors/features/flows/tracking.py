@@ -59,13 +59,23 @@ class FlowTracking(ResultHooks):
             return 0
         return await FlowStore(self.store).generation(*node)
 
-    async def cancelling(self, task_id: str) -> None:
-        if is_generated(task_id) and mark_of(task_id) is None:
-            return  # A flow that an actor has submitted has no mark, and may still be in an outbox.
+    async def cancelling(self, task_id: str) -> float | None:
         if not task_id.endswith(FLOW):
-            return
-        if await self._is_missing(task_id) and not await self.store.expired([task_id]):
+            return None
+        try:
+            state = await FlowStore(self.store).state(task_id)
+            if state is not None:
+                return state.head.result_ttl
+            if is_generated(task_id) and mark_of(task_id) is None:
+                return None  # A flow that an actor has submitted has no mark, and may still be in an outbox.
+            result = await self.read(task_id, await self.store.result(task_id))
+        except (StoreError, WireError) as error:
+            if is_corrupt(error):  # A corrupt flow can still be cancelled.
+                return None
+            raise
+        if result is None and not await self.store.expired([task_id]):
             raise TaskResultError(f"cannot cancel flow {task_id}: it has finished and expired, or it never existed")
+        return None
 
     async def recorded(self, result: TaskResult) -> None:
         """Finish a step's flow if it was lost. No executor advances the flow, and a missing flow never becomes due."""
@@ -73,18 +83,6 @@ class FlowTracking(ResultHooks):
         if node is not None:
             flow_id, _ = node
             await self._finish_if_lost(flow_id, is_cancelled=result.code == "flow_cancelled", has_step=True)
-
-    async def _is_missing(self, flow_id: str) -> bool:
-        try:
-            state = await FlowStore(self.store).state(flow_id)
-            if state is not None:
-                return False
-            stored = await self.store.result(flow_id)
-            return await self.read(flow_id, stored) is None
-        except (StoreError, WireError) as error:
-            if is_corrupt(error):  # A corrupt flow can still be cancelled.
-                return False
-            raise
 
     async def _finish_if_lost(self, flow_id: str, *, is_cancelled: bool, has_step: bool = False) -> bool:
         return await finish_if_lost(

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.store import Claim
+from fogactors.store.pending import FOREVER_S
 from fogactors.store.results import FollowUp
 from fogactors.tasks.client.idempotency import IdempotencyKeys, scoped_key
 from fogactors.tasks.executor.hooks import ExecutorHooks
-from fogactors.tasks.executor.outcomes import Outcome, Postponed, RetryLater, Returned
+from fogactors.tasks.executor.outcomes import POSTPONING, Outcome, Postponed, Returned, delay_of
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.messages import TaskMessage
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.executor.held import HeldTask
 
 QUEUED_S: Final = 86_400.0
-"""The time in seconds, in addition to `unique_s`, after which a queued unique task is presumed lost."""
+"""The time in seconds, in addition to `unique_s`, until a queued task's key is reviewed. See `store.pending`."""
 
 
 class UniqueKeys(IdempotencyKeys):
@@ -88,9 +89,8 @@ class UniqueHooks(ExecutorHooks):
         return Postponed(backoff_for_hops(held.task.hops))
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
-        if isinstance(outcome, RetryLater | Postponed | Returned):
-            delay_s = 0.0 if isinstance(outcome, Returned) else outcome.delay_s
-            await self._renew(held.task, delay_s, has_started=held.started is not None)
+        if isinstance(outcome, (*POSTPONING, Returned)):
+            await self._renew(held.task, delay_of(outcome), has_started=held.started is not None)
 
     async def _renew(self, task: TaskMessage, busy_s: float, *, has_started: bool) -> None:
         """Extend a task's lock to cover the `busy_s` seconds for which the task will run or be delayed."""
@@ -116,7 +116,7 @@ class UniqueHooks(ExecutorHooks):
 
 def lock_s(task: TaskMessage, busy_s: float) -> float:
     """Return how long to lock the key of a task that is about to run, or to be delayed, for `busy_s` seconds."""
-    return busy_s + (task.unique_s or 0.0) + QUEUED_S
+    return busy_s + (task.unique_s or 0.0) + QUEUED_S + FOREVER_S
 
 
 def deadline_of(task: TaskMessage) -> float:

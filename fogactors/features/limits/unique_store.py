@@ -5,7 +5,7 @@ submission is a duplicate if either exists. Recording any result removes the loc
 success also removes the idempotency key. This happens in the script that records the result, so it needs no
 cooperation from the process that runs that script.
 
-A lost task never gets a result, so the lock expires unless the workers that receive the task renew it. A task that
+A purged task never gets a result, so the reaper releases its lock (see `fogactors.store.pending`). A task that
 has missed its deadline gets no result until a worker receives it, so the next submission releases its key instead.
 
 | Key | Type | Content |
@@ -22,6 +22,7 @@ from typing import Any, Final
 from fogactors.store.client import FeatureStore
 from fogactors.store.finished import chunks_of
 from fogactors.store.idempotency import Claim, claim_key
+from fogactors.store.pending import PendingStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import ttl_ms
 from fogactors.wire.access import EXECUTORS, RECORDERS, SUBMITTERS, RedisGrants
@@ -39,6 +40,7 @@ UNIQUE_GRANTS: Final[RedisGrants] = {
 _CLAIM: Final = LuaScript("limits/unique/claim")
 _CONFIRM: Final = LuaScript("limits/unique/confirm")
 _RENEW: Final = LuaScript("limits/unique/renew")
+_RECLAIM: Final = LuaScript("limits/unique/reclaim")
 _RELEASE: Final = LuaScript("limits/unique/release")
 
 
@@ -53,7 +55,7 @@ class UniqueStore(FeatureStore):
         Args:
             key: The task's idempotency key, including its scope.
             task_id: The ID of the new task.
-            lock_s: The number of seconds after which the task is presumed lost.
+            lock_s: The lock's time to live, in seconds.
             window_s: The length of the time window in seconds, or 0 if the task has none.
             holder: The task ID that an earlier call returned. That task's lock is released if the task has missed its
                 deadline, or if it has finished, even if its result is no longer stored.
@@ -96,6 +98,11 @@ class UniqueStore(FeatureStore):
     async def release(self, key: str, task_id: str) -> None:
         """Release the lock of an unfinished task. Do nothing if another task holds the lock."""
         await self._run("release", _RELEASE, key, task_id)
+
+    async def reclaim(self, horizon_ms: int) -> None:
+        """Release the locks of the tasks that cannot arrive."""
+        async for keys in PendingStore(self.transport).keys(f"{PREFIX}task:*"):
+            await _RECLAIM.run(self.transport, "reclaim unique keys", task_keys=keys, horizon_ms=horizon_ms)
 
     async def _run(self, verb: str, script: LuaScript, key: str, task_id: str, **arguments: Any) -> bytes:
         arguments |= {"window": claim_key(key), "lock": LOCK + key, "key": key, "id": task_id}

@@ -524,6 +524,7 @@ class Scheduler:
         name = schedule.definition.task.name
         error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
         result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
+        result.result_ttl = schedule.definition.task.result_ttl
         await self.store.record(result, ttl_s=self.result_ttl_s)
         schedule.requested = None
 

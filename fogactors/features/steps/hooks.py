@@ -22,12 +22,13 @@ from fogactors.errors import (
     TaskResultError,
 )
 from fogactors.features.steps.store import StepStore, expiry_follow_up, steps_key
+from fogactors.store.pending import PENDING_TTL_S
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks import slot
 from fogactors.tasks.executor.admission import UNKNOWN_TASK
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
-from fogactors.tasks.executor.outcomes import Cancelled
+from fogactors.tasks.executor.outcomes import POSTPONING, Cancelled, Outcome, delay_of
 from fogactors.tasks.executor.transfers import MAX_WAITING_UPLOADS, SLOW_UPLOAD_S
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import has_references
@@ -62,7 +63,7 @@ class StepHooks(ExecutorHooks):
         super().__init__(executor)
         self._timings = executor.config.timings
         self._store = executor.store
-        self._ttl_s = executor.config.step_ttl_s
+        self._ttl_s = executor.config.step_ttl_s or PENDING_TTL_S
         self._loop = asyncio.get_running_loop()
 
         self._pins: defaultdict[str, list[object]] = defaultdict(list)
@@ -95,6 +96,14 @@ class StepHooks(ExecutorHooks):
 
         if task_id in self._tasks_with_steps:
             held.follow_ups += (expiry_follow_up(task_id, self._executor.config.result_ttl_s, on_expired),)
+
+    async def settling(self, held: HeldTask, outcome: Outcome) -> None:
+        """Renew the steps of a task that will run again."""
+        task = held.task
+        may_have_steps = held.started is not None or task.attempt > 1 or task.generation > 0 or task.hops > 0
+        if may_have_steps and isinstance(outcome, POSTPONING):
+            renew = partial(StepStore(self._store).renew, task.id, delay_of(outcome) + self._ttl_s)
+            await self._executor.guarded.write(renew)
 
     def forget(self, held: HeldTask) -> None:
         self._pins.pop(held.task.id, None)
@@ -241,7 +250,7 @@ class StepHooks(ExecutorHooks):
 
     async def _expire(self, task_id: str) -> None:
         """Apply the result TTL to a finished task's steps, and to the results that they refer to."""
-        with suppress(StoreError):  # If this fails, the steps expire at their original time.
+        with suppress(StoreError):  # If this fails, the reaper reclaims the steps.
             await StepStore(self._store).expire(task_id, self._executor.config.result_ttl_s)
 
     def from_thread[T](self, method: Callable[..., Awaitable[T]], *args: str) -> T:

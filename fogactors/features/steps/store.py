@@ -13,6 +13,7 @@ from typing import Final
 from fogactors.errors import TaskResultError
 from fogactors.store.client import FeatureStore
 from fogactors.store.holds import HoldStore, holder_key
+from fogactors.store.pending import PendingStore
 from fogactors.store.results import FollowUp
 from fogactors.store.scripts import LuaScript
 from fogactors.wire.access import EXECUTORS, RedisGrants
@@ -33,6 +34,8 @@ STEP_GRANTS: Final[RedisGrants] = {
 
 _GET: Final = LuaScript("steps/get")
 _PUT: Final = LuaScript("steps/put")
+_RENEW: Final = LuaScript("steps/renew")
+_REVIEW: Final = LuaScript("steps/review")
 _EXPIRE: Final = LuaScript("steps/expire")
 
 
@@ -71,6 +74,16 @@ class StepStore(FeatureStore):
                 "values, or split the task"
             )
         return stored.decode()
+
+    async def renew(self, task_id: str, ttl_s: float) -> None:
+        """Keep an unfinished task's steps for at least `ttl_s` seconds."""
+        await _RENEW.run(self.transport, "renew steps", steps=steps_key(task_id), ttl_ms=math.ceil(ttl_s * 1000))
+
+    async def reclaim(self, horizon_ms: int, result_ttl_s: float) -> None:
+        """Expire the steps of the tasks that cannot arrive. See `fogactors.store.pending`."""
+        async for keys in PendingStore(self.transport).keys(f"{PREFIX}*"):
+            for task_id in await _REVIEW.run(self.transport, "review steps", steps_keys=keys, horizon_ms=horizon_ms):
+                await self.expire(task_id.decode(errors="replace"), result_ttl_s)
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Make a finished task's steps evictable, like results, and expire them in `ttl_s` seconds.

@@ -80,7 +80,6 @@ WarningCode = Literal[
     "store_share_half_full",
     "store_evicting",
     "store_results_not_held",
-    "payloads_evicted",
     "payloads_short",
     # Nodes and workers
     "worker_process_unavailable",

@@ -8,7 +8,7 @@ from typing import Final
 from fogactors.ops.formats import count_of, size_text
 from fogactors.ops.problems.codes import NEAR, START_UP, Problem
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
-from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
+from fogactors.store.budget import HEADROOM, MIN_RETENTION_S, SHORT_RETENTION_S
 from fogactors.store.damage import ALL_CLASSES, Damage
 from fogactors.store.loss import WARN_FOR
 from fogactors.wire.messages import LiveKind, StoreMemory
@@ -23,16 +23,16 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
         "submissions with a new key are rejected, and events are deduplicated only within each process",
         "set a shorter unique_s on the most frequent tasks, lower [store] idempotency_ttl_s",
     ),
-    "steps": ("tasks are requeued at their first step", "replay or purge dead letters, lower [store] step_ttl_s"),
+    "steps": ("tasks are requeued at their first step", "replay or purge dead letters"),
     "held_results": (
         "unread results may expire before tasks read them",
         "read results sooner, use a flow to collect many results, replay or purge dead letters",
     ),
     "actor_states": ("turns that create an actor or enlarge its state fail", "call forget() on unused actors"),
     "actor_messages": ("new messages for actors wait in the broker", "start workers, or fix blocked actors"),
-    "payloads": ("uploads of large values and files wait", "set [payloads] url"),
+    "payloads": ("uploads of large values and files are rejected", "set [payloads] url, replay or purge dead letters"),
     "schedules": ("new schedules are rejected", "remove unused schedules"),
-    "cancellations": ("cancelling a task fails", "wait for old cancellations to expire after a week"),
+    "cancellations": ("cancelling a task fails", "start workers for the queues that have waiting tasks"),
     "dead_letters": (
         "new dead letters are kept on the broker, but are not listed",
         "run `fogactors dlq purge`, lower [dlq] retention_s",
@@ -95,14 +95,14 @@ def check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             f"Results are kept for at least {MIN_RETENTION_S:g} s, which limits the rate at which tasks can finish.",
             fix,
         )
-    elif memory.retention_s is not None:
+    elif memory.retention_s is not None and memory.retention_s < SHORT_RETENTION_S:
         yield Problem(
             "store_evicting",
             f"the store is evicting results after as little as {memory.retention_s:.0f} s ({usage})",
             "Older results cannot be read, and a duplicate delivery of an older task runs again.",
             f"set result_ttl below {memory.retention_s:.0f} s on the tasks that store the most data, {fix}",
         )
-    elif memory.pressure >= NEAR * (1 - HEADROOM):
+    elif _pressure_without_results(memory) >= NEAR * (1 - HEADROOM):
         yield _nearly_full(store, memory, usage)
     if memory.has_unheld_results:
         yield Problem(
@@ -121,13 +121,17 @@ def check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
     yield from _check_shares(store, memory)
 
 
+def _pressure_without_results(memory: StoreMemory) -> float:
+    """Return the part of the pressure that eviction cannot relieve. Results normally fill the rest of a busy store."""
+    total = sum(memory.kinds.values())
+    live = sum(memory.kinds.get(kind, 0) for kind in _LIVE_DATA)
+    return memory.pressure * live / total if total else memory.pressure
+
+
 def _nearly_full(store: StoreStatus, memory: StoreMemory, usage: str) -> Problem:
-    advice = "set a shorter result_ttl on the tasks that store the most data, return smaller values"
     largest = max(_LIVE_DATA, key=lambda kind: memory.kinds.get(kind, 0))
-    size = memory.kinds.get(largest, 0)
-    if size > memory.kinds.get("results", 0):
-        usage += f"; {largest.replace('_', ' ')} use {size_text(size)}"
-        _, advice = _LIVE_DATA[largest]
+    usage += f"; {largest.replace('_', ' ')} use {size_text(memory.kinds.get(largest, 0))}"
+    _, advice = _LIVE_DATA[largest]
     return Problem(
         "store_nearly_full",
         f"the store is running low on memory ({usage})",
@@ -173,13 +177,6 @@ def check_payloads(snapshot: SystemStatus) -> Iterator[Problem]:
         impact = "tasks with large values or files wait or fail, and unused payloads may not be deleted"
         advice = "give every process the same valid [payloads] url, and check the free disk space"
         yield Problem("payload_store_error", f"the payload store failed: {usage.error}", impact, advice)
-    if usage.evicted_dead_letters:
-        summary = (
-            f"the payloads of {count_of(usage.evicted_dead_letters, 'dead letter')} were evicted for lack of memory"
-        )
-        yield Problem(
-            "payloads_evicted", summary, "those dead letters cannot be replayed; the reaper has logged their IDs", fix
-        )
     if usage.evicts_results:
         impact = "large results are kept for as little as 30 s, and uploads may wait"
         yield Problem("payloads_short", "the store is evicting results that have payloads", impact, fix)

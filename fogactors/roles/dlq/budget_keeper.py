@@ -18,6 +18,7 @@ from fogactors.errors import StoreError
 from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.limits.backlogs import limit_backlogs
 from fogactors.roles.base import RoleContext
+from fogactors.store.budget import SHORT_RETENTION_S
 from fogactors.store.idempotency import SHARDS
 from fogactors.store.nodes import MAX_LOST
 from fogactors.store.timeouts import RequestTimeout
@@ -79,7 +80,7 @@ class ResultEvictionStarted(Struct, frozen=True, kw_only=True):
 
 
 class ResultEvictionStopped(Struct, frozen=True):
-    """The store has stopped evicting results, so they are kept until they expire."""
+    """The store has stopped evicting recent results."""
 
 
 class HeldResultsAtLimit(Struct, frozen=True, kw_only=True):
@@ -136,11 +137,13 @@ class BudgetKeeper(Actor[None]):
 
     def _report(self, usage: StoreMemory) -> None:
         self.ctx.emit(StoreMemoryMeasured(usage))
-        if usage.retention_s is not None and not self._is_evicting:
-            self.ctx.emit(ResultEvictionStarted(retention_s=usage.retention_s, limit_mb=usage.limit >> 20))
-        elif usage.retention_s is None and self._is_evicting:
+        retention_s = usage.retention_s or SHORT_RETENTION_S
+        is_evicting = retention_s < SHORT_RETENTION_S
+        if is_evicting and not self._is_evicting:
+            self.ctx.emit(ResultEvictionStarted(retention_s=retention_s, limit_mb=usage.limit >> 20))
+        elif self._is_evicting and not is_evicting:
             self.ctx.emit(ResultEvictionStopped())
-        self._is_evicting = usage.retention_s is not None
+        self._is_evicting = is_evicting
         if usage.has_unheld_results and not self._has_unheld_results:
             self.ctx.emit(HeldResultsAtLimit(share_mb=usage.limits["held_results"] >> 20))
         self._has_unheld_results = usage.has_unheld_results

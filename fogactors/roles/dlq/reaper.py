@@ -56,10 +56,12 @@ from fogactors.features.deadletters.stream import publish_update
 from fogactors.features.worker import UPKEEP
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
+from fogactors.roles.dlq.reclaimer import Reclaimer
 from fogactors.roles.dlq.topology_keeper import TopologyKeeper
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.budget import Backpressure, FlowBackpressure
+from fogactors.store.pending import Horizon
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
@@ -571,9 +573,11 @@ def tree(context: RoleContext) -> SupervisorSpec:
     executor = context.executor(context.tiers.lightest.name)
     executor = replace(executor, node=context.node, tier="dlq-reaper", now=context.now, timings=context.timings)
 
+    horizon = Horizon()
+
     def create_payload_reaper() -> PayloadReaper:
         payloads = Payloads(context.store, executor.payloads, context.timings)
-        return PayloadReaper(payloads, context.dlq.retention_s, context.timings)
+        return PayloadReaper(payloads, context.dlq.retention_s, horizon, context.timings)
 
     reporter = RestorationReporter(context.store, log_event)
     declaration = Declaration(bus, Topology(), reporter, is_shared=False)
@@ -584,6 +588,7 @@ def tree(context: RoleContext) -> SupervisorSpec:
         history = HistoryWriter(context.store, f"{context.node}/dlq-reaper")
         children.append(ChildSpec(id="history", factory=partial(HistoryKeeper, context, context.history, history)))
     children.append(ChildSpec(id="budget", factory=partial(BudgetKeeper, context)))
+    children.append(ChildSpec(id="reclaimer", factory=partial(Reclaimer, context, executor, horizon)))
     children.append(ChildSpec(id="payloads", factory=create_payload_reaper))
     children.append(ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, history)))
     for name, actor in UPKEEP.items():

@@ -116,7 +116,7 @@ class StoreSettings(Table, frozen=True, kw_only=True):
     result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
     result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
-    step_ttl_s: Seconds = _EXECUTOR.step_ttl_s
+    step_ttl_s: Delay = _EXECUTOR.step_ttl_s
     memory_mb: Annotated[int, Meta(ge=4, le=1 << 20)] = MEMORY_MB
 
 

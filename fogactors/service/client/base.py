@@ -81,7 +81,7 @@ class Client:
         """Download the payloads of a result, and return an object that keeps them in the cache."""
         raise self.rejection("download a result")
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
         """Cancel a task or a flow. See `Handle.cancel`."""
         raise self.rejection("cancel a task")
 

@@ -193,10 +193,10 @@ class ChildClient(Client):
         references = b"".join(reference.encode() for reference in find_references(value))
         await self._request(FetchPayloads(references))
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
         from fogactors.tasks.client.tracker import Cancellation
 
-        return await self._request(CancelRequest(_checked_id(task_id), name), Cancellation)
+        return await self._request(CancelRequest(_checked_id(task_id), name, result_ttl=result_ttl), Cancellation)
 
     async def where(self, task_id: str) -> TaskStatus:
         from fogactors.tasks.client.tracker import TaskStatus
@@ -315,7 +315,7 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
         case FetchPayloads():
             return await client.fetch(Raw(operation.references))
         case CancelRequest():
-            return await client.cancel(operation.task_id, name=operation.name)
+            return await client.cancel(operation.task_id, name=operation.name, result_ttl=operation.result_ttl)
         case Where():
             return await client.where(operation.task_id)
         case ReserveFlow():

@@ -18,6 +18,7 @@ from fogactors.errors import (
     BusUnavailable,
     CallTimeout,
     ConfigError,
+    IdempotencyConflict,
     MailboxFull,
     MessageTooLarge,
     QueueFull,
@@ -109,6 +110,7 @@ class DirectClient(Client):
 
     async def upload(self, task_id: str, args: Raw) -> None:
         await self.payloads.store_references(args, Holder(task_id))
+        await self.payloads.index.mark_outbox(self.service)
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
         return await self.submitter.results.wait(task_id, timeout)
@@ -119,8 +121,8 @@ class DirectClient(Client):
     async def fetch(self, value: Raw) -> object:
         return await self.submitter.results.fetch(value)
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        return await self.submitter.results.cancel(task_id, name=name)
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
+        return await self.submitter.results.cancel(task_id, name=name, result_ttl=result_ttl)
 
     async def where(self, task_id: str) -> TaskStatus:
         return await self.submitter.results.where(task_id)
@@ -207,7 +209,8 @@ class DirectClient(Client):
         await self.payloads.store_references(message.args, holder)
         try:
             return await send(message)
-        except MailboxFull, MessageTooLarge, QueueFull:  # After any other error, the message may still be handled.
+        except IdempotencyConflict, MailboxFull, MessageTooLarge, QueueFull:
+            # After any other error, the message may still be handled.
             await self.payloads.release(holder.name)
             raise
 

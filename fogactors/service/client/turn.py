@@ -97,8 +97,8 @@ class TurnClient(DeferringClient):
     async def upload(self, task_id: str, args: Raw) -> None:
         await self._direct.upload(task_id, args)
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        return await self._direct.cancel(task_id, name=name)
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
+        return await self._direct.cancel(task_id, name=name, result_ttl=result_ttl)
 
     async def where(self, task_id: str) -> TaskStatus:
         return await self._direct.where(task_id)

@@ -43,7 +43,7 @@ class TaskClient(Protocol):
     """The interface that a handle requires from its service, result reader or task queue."""
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult: ...
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation: ...
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation: ...
     async def where(self, task_id: str) -> TaskStatus: ...
     async def fetch(self, value: Raw) -> object: ...
 
@@ -274,7 +274,8 @@ class Handle[R](str):
             StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
             TaskResultError: The handle refers to a flow, and the store has no record of that flow.
         """
-        return await self._client.cancel(self.id, name=self.name)
+        result_ttl = self._task.settings.result_ttl if self._task else None
+        return await self._client.cancel(self.id, name=self.name, result_ttl=result_ttl)
 
 
 def use_prefetched(handle: Handle[Any], result: TaskResult, returns: Any) -> Any:

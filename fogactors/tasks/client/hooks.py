@@ -45,8 +45,8 @@ class ResultHooks:
         """Return the latest generation in which the feature has restarted a task, or 0 if it has not."""
         return 0
 
-    async def cancelling(self, task_id: str) -> None:
-        """Raise an error if a task cannot be cancelled."""
+    async def cancelling(self, task_id: str) -> float | None:
+        """Return the `result_ttl` of a task if it is known, or raise an error if the task cannot be cancelled."""
 
     async def recorded(self, result: TaskResult) -> None:
         """Handle a result that was recorded after its executor had settled the task."""

@@ -23,6 +23,7 @@ from fogactors.store.idempotency import KeyRequest
 from fogactors.util.entropy import jittered
 from fogactors.util.timings import Timings
 from fogactors.wire.messages import TaskMessage
+from fogactors.wire.requests import conflict_error, request_fingerprint
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
 """The default number of seconds for which a key is remembered (one day)."""
@@ -58,11 +59,14 @@ class IdempotencyKeys:
 
         Raises:
             TaskDefinitionError: The key is invalid.
+            IdempotencyConflict: The key's task has different arguments. Nothing was published.
             StoreError: The store request failed. Nothing was published.
             BusError: The task could not be published.
         """
         check_key(task)
         [claim] = await self.claim_many([task])
+        if claim.conflicts:
+            raise conflict_error(f"task {task.name}", task.idempotency_key)
         if claim.confirmed:
             return claim.task_id
 
@@ -98,7 +102,7 @@ class IdempotencyKeys:
         claims: dict[str, Claim] = {}
 
         def is_settled(claim: Claim) -> bool:
-            return claim.confirmed or claim.task_id in own_ids
+            return claim.confirmed or claim.conflicts or claim.task_id in own_ids
 
         # Only the pauses count toward the timeout, because a slow store also delays the other submitter.
         remaining_s = self._timings.claim_wait_s
@@ -122,7 +126,8 @@ class IdempotencyKeys:
         requests = self._requests(tasks)
         if not requests:
             return {}
-        claims = await self._store.claim_many(requests)
+        fingerprints = [request_fingerprint(task.name, task.args) for task in tasks]
+        claims = await self._store.claim_many(requests, fingerprints)
         return {key: claim for (key, _, _), claim in zip(requests, claims, strict=True)}
 
     def _requests(self, tasks: Iterable[TaskMessage]) -> list[KeyRequest]:

@@ -171,9 +171,9 @@ class ResultReader:
         """Look up the status of a task. See `Handle.status`."""
         return await self._tracker.where(task_id)
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", result_ttl: float | None = None) -> Cancellation:
         """Cancel a task, and record `name` as the task name in its result. See `Handle.cancel`."""
-        return await self._tracker.cancel(task_id, name=name)
+        return await self._tracker.cancel(task_id, name=name, result_ttl=result_ttl)
 
     # Waiting
 

@@ -13,10 +13,12 @@ from typing import Any, Final, overload
 
 import anyio
 from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message, Publishes
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
+    IdempotencyConflict,
     MessageTooLarge,
     PartiallySubmitted,
     QueueFull,
@@ -37,6 +39,7 @@ from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.reader import ResultReader
 from fogactors.tasks.client.tracker import Tracker, record_due_time
 from fogactors.tasks.context import step_decoder
+from fogactors.tasks.deadletter import from_unsent, publish_dead_letter, result_of
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.client import Payloads
@@ -54,7 +57,7 @@ from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import TaskIds, is_custom
 from fogactors.wire.messages import Priority, TaskMessage
-from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
+from fogactors.wire.topology import DLX, RETRY_STEPS_S, retry_exchange
 from fogactors.wire.unset import without_marks
 
 MAX_IN_FLIGHT: Final = 200
@@ -220,8 +223,7 @@ class Submitter:
         """Submit a task and wait for the broker to confirm it.
 
         To set a priority, tier or delay for one call, submit `task.options(...)`. With `options(idempotency_key=...)`,
-        only the first submission of a key creates a task. Later submissions return the handle of that task, even if
-        their arguments differ.
+        only the first submission of a key creates a task. Later submissions return the handle of that task.
 
         Args:
             task: The task to run, or a call that `task.call(...)` has prepared.
@@ -235,6 +237,7 @@ class Submitter:
             TaskArgumentError: The arguments do not match the function's signature.
             NoTierFits: The task's tier is too small, or the task exceeds all tiers and does not belong to a service.
             TaskDefinitionError: The task's time limit or delay is too long, or its deadline does not exceed its delay.
+            IdempotencyConflict: The idempotency key was already used with different arguments.
             StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
             StoreUnsupported: The store's version, mode or configuration is not supported. Nothing was published.
             BusError: The publish failed. Pass the error's `unsent` message to `resubmit` to retry with the same ID.
@@ -348,6 +351,19 @@ class Submitter:
         if redirect:
             await self._redirect(task, task_id)
         return Handle(task_id, None, self.results, name=task.name)
+
+    async def dead_letter(self, task: TaskMessage, conflict: IdempotencyConflict) -> None:
+        """Keep a confirmed task whose key belongs to another request. A replay runs it without the key.
+
+        This requires the permissions of a worker.
+
+        :meta private:
+        """
+        keyless = self._prepare(replace(task, idempotency_key=None))
+        dead_letter = from_unsent(keyless, conflict, self._now())
+        await publish_dead_letter(self._bus, DLX, dead_letter, timeout=self._publish_timeout_s)
+        if result := result_of(dead_letter, keyless):
+            await self._store.record(result, ttl_s=self.components.result_ttl_s)
 
     def validate(self, call: TaskCall[Any]) -> TaskMessage:
         """Validate a call and create its message, without submitting it.
@@ -486,7 +502,7 @@ class Submitter:
 
         try:
             task_id = await self._send(message, task.settings.deadline_s)
-        except QueueFull, Unroutable, MessageTooLarge:
+        except QueueFull, Unroutable, MessageTooLarge, IdempotencyConflict:
             if has_references(message.args) and not self._may_share_holder(message):
                 await self._payloads.release(message.id)
             raise

@@ -23,7 +23,7 @@ import msgspec
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
-from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
+from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import RESULT_PREFIX, holder_of
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S
@@ -150,12 +150,15 @@ class Tracker:
             result = await hooks.read(task_id, result)
         return result
 
-    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
+    async def cancel(
+        self, task_id: str, *, name: str = "", result_ttl: float | None = None, wait_s: float = COMMAND_WAIT_S
+    ) -> Cancellation:
         """Cancel a task, as `Handle.cancel` does.
 
         Args:
             task_id: The ID of the task.
             name: The task name to record in the result.
+            result_ttl: The task's `result_ttl`, if the caller knows it.
             wait_s: How long to wait for a reply from the executor that holds the task, in seconds.
 
         Raises:
@@ -168,10 +171,10 @@ class Tracker:
             wait_s = 0.0
 
         try:
-            record = await self._record(task_id, name)
+            record = await self._record(task_id, name, result_ttl)
             if holder := holder_of(record):
                 task_id = holder
-                record = await self._record(holder, name)
+                record = await self._record(holder, name, result_ttl)
         except StoreError as error:
             notified = await self._cancel_unrecorded(task_id, wait_s)
             # Keep the exception type, so that callers can distinguish an outage from a rejected request.
@@ -284,11 +287,11 @@ class Tracker:
         return await self._delayed_status(task_id)
 
     async def _delayed_status(self, task_id: str) -> TaskStatus | None:
+        if await self._store.has_cancelled([(task_id, 0)]):  # A cancellation outlives its result.
+            return TaskStatus(task_id=task_id, state="cancelled", note=EXPIRED)
         due = await self._store.statuses.due(task_id)
         if due is None or due <= self._now():
             return None
-        if await self._store.has_cancelled([(task_id, 0)]):  # A cancellation outlives its result.
-            return TaskStatus(task_id=task_id, state="cancelled", note=EXPIRED)
         return TaskStatus(task_id=task_id, state="scheduled", due=due)
 
     async def _status_in_history(self, task_id: str) -> TaskStatus:
@@ -323,18 +326,18 @@ class Tracker:
                 return await self.ask_workers("where", task_id, wait_s)
         return None
 
-    async def _record(self, task_id: str, name: str) -> TaskResult | None:
+    async def _record(self, task_id: str, name: str, result_ttl: float | None) -> TaskResult | None:
         """Record a task as cancelled unless it has already finished. Return its result, or `None` if that has expired.
 
         The result's generation number is taken from the task's dead letter, if there is one. The previous result cannot
         be used for this, because it may expire while a replay is pending.
         """
         for hooks in self._hooks:
-            await hooks.cancelling(task_id)
+            result_ttl = await hooks.cancelling(task_id) or result_ttl
         generation = await _latest_generation(self._hooks, task_id)
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
-        ttl_s = self._result_ttl_s
-        record = await self._store.cancel(result, ttl_s=ttl_s, keep_s=max(CANCEL_KEEP_S, ttl_s))
+        result.result_ttl = result_ttl
+        record = await self._store.cancel(result, ttl_s=self._result_ttl_s)
         if record is None:
             return None
         return await self._with_hooks(task_id, record)

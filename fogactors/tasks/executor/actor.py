@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import anyio
 
@@ -63,6 +63,8 @@ from fogactors.wire.messages import Load, TaskMessage
 
 _TICK = sentinel("_TICK")
 """The message that triggers periodic housekeeping."""
+TIMER_ERROR_S: Final = 0.002
+"""The time by which a wait can be too short. uvloop rounds both its clock and its timers to milliseconds."""
 
 
 class TierExecutor(Actor[Any]):
@@ -291,6 +293,13 @@ class TierExecutor(Actor[Any]):
                 hooks.rejected(rejection.task)
 
     async def _prepare(self, held: HeldTask) -> None:
+        if held.due > self._now():  # Like a download, this wait must not hold capacity.
+            self._state.prepared(held, "download", self._now())
+            self._stepper.schedule()
+            await self._wait_until_due(held)
+            self._wake(held)
+            return
+
         try:
             if held is self._state.suspect:
                 verdict = await self._parts.preparer.prepare_isolated(held)
@@ -304,6 +313,12 @@ class TierExecutor(Actor[Any]):
         if held.stage == "isolated":
             self.ctx.emit(TaskIsolated(**self._event_fields(held), crashes=possible_crashes(held)))
             self._flush_crashes()
+
+    async def _wait_until_due(self, held: HeldTask) -> None:
+        """Wait for the part of a task's delay that is too short for a delay queue."""
+        rest_s = held.due - self._now()
+        if rest_s > 0:
+            await anyio.sleep(rest_s + TIMER_ERROR_S)
 
     def _wake(self, held: HeldTask) -> None:
         self._state.wake(held, self._now())
@@ -338,6 +353,7 @@ class TierExecutor(Actor[Any]):
         self._stepper.schedule()
 
     async def _move(self, held: HeldTask) -> Outcome:
+        await self._wait_until_due(held)
         try:
             return await self._parts.preparer.move(held)
         except Exception as error:  # A bug in fogactors must fail only this task.

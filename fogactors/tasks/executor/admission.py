@@ -19,7 +19,7 @@ from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Moved, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.placement import place
-from fogactors.tasks.retry import close_enough
+from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
 from fogactors.tasks.tiers import Amount
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
@@ -124,8 +124,10 @@ class Admission:
         if _has_custom_size(task, definition) and not self._capacity.size.fits(amount):
             outcome = TooLarge(f"the task needs {amount}, but this worker has only {self._capacity.size}")
         is_stored = subscription.source.is_stored
+        rest_s = 0.0
         if (task.not_before is not None or task.wait_s) and not is_stored:  # A task is moved only once it is due.
-            outcome = self._check_start_time(task, delivery) or outcome
+            rest_s = early_by(task, delivery, self._config.now(), self._clock)
+            outcome = self._check_delay(rest_s) or outcome
 
         task_hooks = [hooks for hooks in self._hooks if hooks.applies_to(task, definition)]
         needs_hooks = any(hooks.prepares for hooks in task_hooks)
@@ -143,6 +145,7 @@ class Admission:
             hooks=task_hooks,
             delivery=delivery,
             since=now,
+            due=now + rest_s,
             limit_s=limit_s,
         )
 
@@ -193,13 +196,12 @@ class Admission:
                 ) from None
             raise
 
-    def _check_start_time(self, task: TaskMessage, delivery: Delivery) -> Early | FailedPermanently | None:
-        rest_s = early_by(task, delivery, self._config.now(), self._clock)
+    def _check_delay(self, rest_s: float) -> Early | FailedPermanently | None:
         # Validate the delay only when using the store's clock, because a wrong local clock would reject every task.
         problem = delay_error(rest_s)
         if problem is not None and self._clock.is_shared:
             return FailedPermanently("rejected", error_info(TaskDefinitionError(problem)))
-        return Early(rest_s) if rest_s > 0 else None
+        return Early(rest_s) if rest_s >= MIN_STEP_S else None
 
     def _check(self, task: TaskMessage, delivery: Delivery) -> None:
         size = len(delivery.body)
@@ -247,7 +249,7 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
     or has changed since it was last read, the elapsed time is taken from the delay queue that the task has just left.
     """
     if task.not_before is not None and clock.is_shared and (not task.wait_s or clock.knows(task.clock_offset)):
-        rest_s = (task.not_before - now_of(task, now, clock)).total_seconds() + clock.error_s
+        rest_s = (task.not_before - now_of(task, now, clock)).total_seconds() + clock.exact_error_s
     elif task.not_before is not None and task.wait_s is None:
         # Only the local clock is available, but the task was certainly created in the past.
         rest_s = (task.not_before - max(now, task.created)).total_seconds()
@@ -257,7 +259,7 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
             rest_s -= delayed_s(death.queue)
     else:
         return 0.0
-    return 0.0 if close_enough(rest_s) else rest_s
+    return max(0.0, rest_s)
 
 
 def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPermanently | None:

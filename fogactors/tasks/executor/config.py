@@ -15,7 +15,7 @@ from fogactors.tasks.limit import LEASE_S
 from fogactors.tasks.payloads.config import PayloadConfig
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tier, Tiers
-from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, STEP_TTL_S, TIME_LIMIT_S, UNKNOWN_FOR_S
+from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S
 from fogactors.util.clock import utc_now
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
@@ -54,7 +54,8 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     """
     limit_lease_s: float = LEASE_S
     """The time until the permit of a limited task expires unless it is renewed, in seconds."""
-    step_ttl_s: float = STEP_TTL_S
+    step_ttl_s: float = 0.0
+    """The limit on how long an unfinished task's steps and a failed flow are kept, or 0 for no limit."""
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
     """The size in bytes above which a task's or a step's result goes to the payload store."""

@@ -36,6 +36,7 @@ class HeldTask(Entry, kw_only=True):
         hooks: The hooks of the features that the task uses. A plain task has none.
         delivery: The most recent delivery of the message.
         since: When the task was delivered, on the event loop's clock.
+        due: The earliest time at which the task may start, on the same clock.
         limit_s: The time limit, in seconds.
         crashes: The number of processes that are known to have died during this attempt, or `None` until the store has
             been queried.
@@ -61,6 +62,7 @@ class HeldTask(Entry, kw_only=True):
     hooks: Sequence[ExecutorHooks] = ()
     delivery: Delivery
     since: float
+    due: float = 0.0
     limit_s: float
     crashes: int | None = None
     received: datetime | None = None

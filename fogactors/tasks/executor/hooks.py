@@ -67,7 +67,7 @@ class ExecutorHooks:
     """
 
     prepares: ClassVar[bool] = True
-    """If false, the task may skip preparation, and only `enter`, `stuck`, `finished` and `forget` are always called."""
+    """If false, the task may skip preparation, and which calls `prepare`, `acquire` and `start`."""
     settles: ClassVar[bool] = True
     """If false, a successful task may skip `settling` and `settled`, so that its result can be stored in a batch.
 

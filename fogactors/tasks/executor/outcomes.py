@@ -124,3 +124,16 @@ Outcome = AttemptOutcome | Duplicate | Recorded | Returned | Postponed | Moved |
 
 CONCLUSIVE: Final = (Succeeded, RetryLater, FailedPermanently, Cancelled, Recorded)
 """The outcomes that conclude an attempt. After any other outcome, the same attempt still has to run."""
+POSTPONING: Final = (RetryLater, Postponed, Early, NotRun, Mismatch, TooLarge, Recycled)
+"""The outcomes after which a copy of the task waits in the broker."""
+
+
+def delay_of(outcome: Outcome) -> float:
+    """Return the seconds for which an outcome delays its task. Short backoffs count as 0."""
+    match outcome:
+        case RetryLater() | Postponed():
+            return outcome.delay_s
+        case Early():
+            return outcome.rest_s
+        case _:
+            return 0.0

@@ -21,7 +21,6 @@ A feature may store a delayed task itself instead of using a delay queue (see `E
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, assert_never
@@ -68,7 +67,7 @@ from fogactors.tasks.executor.preparation import check_deadline
 from fogactors.tasks.executor.submissions import without_rerun
 from fogactors.tasks.history import State, state_of
 from fogactors.tasks.interception import reason_of, report_unreadable
-from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
+from fogactors.tasks.retry import MAX_DELAY_S, MIN_STEP_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.util.clock import loop_time
@@ -264,7 +263,10 @@ class Settler:
             "not_before": due,
             "wait_s": outcome.delay_s,
         }
-        if not outcome.is_published:
+        is_published = outcome.is_published
+        if not is_published and outcome.delay_s < MIN_STEP_S:
+            is_published = await self._try_publish_directly(held, changes)
+        if not is_published:
             await self._publish_delayed(held, changes, outcome.delay_s)
 
         trace = retry_traceback(outcome.error, held.task.attempt)
@@ -477,13 +479,20 @@ class Settler:
         if held.started is not None and held.task.deadline is not None:
             changes["deadline"] = None  # The task has met its deadline.
 
-        if not delay_s and not self._routes.declared:  # A worker may lack permission to publish to a custom exchange.
-            wait_s = 0 if held.task.not_before else None
-            message = _copy(held, {"wait_s": wait_s} | changes, held.delivery.priority)
-            with suppress(QueueFull):
-                await self._publish(*self._routes.to_queue(held.delivery.queue), message)
-                return
-        await self._publish_delayed(held, changes, delay_s)
+        wait_s = 0 if held.task.not_before else None
+        if delay_s or not await self._try_publish_directly(held, {"wait_s": wait_s} | changes):
+            await self._publish_delayed(held, changes, delay_s)
+
+    async def _try_publish_directly(self, held: HeldTask, changes: dict[str, Any]) -> bool:
+        """Publish a copy to the task's queue. Return false if it must pass through a delay queue instead."""
+        if self._routes.declared:  # A worker may lack permission to publish to a custom exchange.
+            return False
+        message = _copy(held, changes, held.delivery.priority)
+        try:
+            await self._publish(*self._routes.to_queue(held.delivery.queue), message)
+        except QueueFull:
+            return False
+        return True
 
     async def _publish_delayed(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> None:
         step = step_for(delay_s, RETRY_STEPS_S)

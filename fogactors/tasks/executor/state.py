@@ -57,7 +57,7 @@ Stage = Literal[
 * `received`: The task has just been delivered.
 * `queued`: The task is waiting for capacity.
 * `preparing`: The executor is reading a flow step's input, or checking for earlier runs.
-* `downloading`: The task is waiting for its payloads.
+* `downloading`: The task is waiting for its payloads, or for the last fraction of a second of its delay.
 * `isolated`: The task is suspected of crashing workers, and is waiting until it can run alone.
 * `running`: The task's function is running.
 * `suspended`: The function is waiting for another task or for the store.

@@ -24,15 +24,14 @@ from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
     Duplicate,
-    Early,
     FailedPermanently,
     Moved,
     NotRun,
     Outcome,
     Recorded,
-    RetryLater,
     Returned,
     Succeeded,
+    delay_of,
 )
 from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.payloads.cache import Pin, local_cache
@@ -140,11 +139,7 @@ class Downloads(ExecutorHooks):
             await self._payloads.finish(held.task.id)
             return
 
-        delay_s = 0
-        if isinstance(outcome, RetryLater):
-            delay_s = outcome.delay_s
-        elif isinstance(outcome, Early):
-            delay_s = outcome.rest_s
+        delay_s = delay_of(outcome)
         references = self._pins.get(held) or self._payloads.known_references(held.task.args)
         await self._payloads.renew(references, Holder(held.task.id, generation=held.task.generation, delay_s=delay_s))
 

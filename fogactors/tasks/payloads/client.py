@@ -35,7 +35,7 @@ from fogactors.tasks.payloads.backends import CHECKSUM_BYTES, Backend, ExternalB
 from fogactors.tasks.payloads.cache import REHASHED_BYTES, Pin, content_id, has_content, local_cache, seal, writing
 from fogactors.tasks.payloads.config import PayloadConfig
 from fogactors.tasks.payloads.file import locate, reuse_snapshot
-from fogactors.tasks.payloads.index import Holder, Location, PayloadIndex, StoredCopy
+from fogactors.tasks.payloads.index import Holder, Location, PayloadIndex, Shortage, StoredCopy
 from fogactors.tasks.payloads.local import MAX_VERIFIED, CacheKeeper, Linker
 from fogactors.tasks.payloads.references import Reference, find_references, has_references
 from fogactors.tasks.payloads.retries import Retrier
@@ -65,7 +65,7 @@ RENEWALS_PER_LEASE: Final = 4
 ADVICE: Final = "set [payloads] url to an object store or a shared folder, or give the store more memory"
 NO_STORE: Final = "a file or an oversized message needs a store; use a Service, or pass store='redis://...'"
 MISSING: Final = (
-    "is not in the payload store; it exceeded [payloads] max_age_s, was evicted for lack of memory, "
+    "is not in the payload store; it exceeded [payloads] max_age_s, was evicted with its result, "
     "was lost with the store's data, or was sent with a different [payloads] url"
 )
 
@@ -316,7 +316,7 @@ class Payloads:
             await self.index.finish(task_id)
 
     def _ttl_s(self, holder: Holder) -> float:
-        ttl_s = self.config.max_age_s if holder.ttl_s is None else holder.ttl_s
+        ttl_s = self.config.review_s if holder.ttl_s is None else holder.ttl_s
         return holder.delay_s + ttl_s
 
     @asynccontextmanager
@@ -357,7 +357,12 @@ class Payloads:
         async def send(number: int) -> None:
             async with self._slots["upload"]:
                 data = await run_local(reference.size, _read_part, path, reference, number, size)
-                await backend.write(copy.name, number, reference.size - number * size, data)
+                rest = reference.size - number * size
+                try:
+                    await backend.write(copy.name, number, rest, data)
+                except StoreFull:
+                    await self.index.request_space(Shortage(rest, copy.location))
+                    raise
             advance(len(data) - CHECKSUM_BYTES)
 
         async def send_with_retries(number: int) -> None:
@@ -381,7 +386,7 @@ class Payloads:
                 return reply
 
         wait_s = self._timings.payload_wait_s
-        if kind == "event":  # The payloads of events are freed only when they expire, so a long wait would not help.
+        if kind == "event":  # The payloads of events are kept for days, so a long wait would not help.
             wait_s /= EVENT_WAIT_DIVISOR
         async with line:
             while True:

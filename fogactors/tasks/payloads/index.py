@@ -3,23 +3,26 @@
 A payload is kept while it has a *holder*, which represents a message, a result or an upload that needs it. A holder has
 a TTL and, optionally, a list of store keys. It lasts until its TTL has elapsed and none of those keys exists. A
 result's payloads therefore have the same lifetime as the result, whether it expires, is evicted or is held by another
-task. The *maximum age* is `[payloads] max_age_s`.
+task.
+
+The holder of a message has a TTL of a week, its *review time*. It then lasts *while the message may be pending*, which
+is until the horizon passes that time (see `fogactors.store.pending`). `[payloads] max_age_s` sets a fixed limit.
 
 | Holder | Kind | Lasts |
 |---|---|---|
-| `<task id>` | `task` | Until the task's result is recorded, or else for the maximum age |
+| `<task id>` | `task` | Until the task's result is recorded, and while it may be pending |
 | `<task id>` of a step | `task` | Until the step succeeds, or else as long as its flow |
-| `<dead letter id>` | `dead` | Until the dead letter expires, is purged or is replayed |
+| `<dead letter id>` | `dead` | Until the dead letter is purged, is replayed or exceeds a `retention_s` |
 | `result <task id>` | `result` | As long as the result, and the flow that it belongs to |
 | `steps <task id>` | `result` | As long as the task's steps |
-| `event <event id>` | `event` | For the maximum age, unless only an edge site's backlog receives the event |
-| `unsent <event id>` | `event` | Until an actor's outbox has published the event, or else for the maximum age |
+| `event <event id>` | `event` | While the event may be pending, unless only an edge site's backlog receives the event |
+| `unsent <event id>` | `event` | Until an actor's outbox has published the event, and while it may be pending |
 | `backlog <token>` | `task` | While a message is in the backlog of an edge site |
 | `call <request id>` | `task` | Until the reply has been read, or the call times out |
-| `actor-<message or timer id>` | `task` | Until a turn has removed the message or timer, or else for the maximum age |
+| `actor-<message or timer id>` | `task` | Until a turn has removed the message or timer, and while it may be pending |
 | `reply <message id>` | `result` | Until an actor's reply has been read, or has expired |
 | `upload <token>` | `task` | While an upload renews it |
-| `orphan <copy>` | `task` | For the maximum age, after the reaper has found a copy that the index does not list |
+| `orphan <copy>` | `task` | While a message may be pending that needs a copy that the index does not list |
 
 A payload without holders is *idle*. The reaper deletes it after `Timings.payload_idle_s`, which lets consecutive tasks
 share one upload. If a deleted payload is uploaded again, its new copy has a different name, so a delayed request to
@@ -27,8 +30,8 @@ delete the old copy cannot remove it.
 
 **Memory.** In the store's memory, payloads are one kind of live data (see `fogactors.store.budget`). The payloads of
 messages may use half of that share, and those of events a quarter, so that results can always be stored eventually.
-An upload that does not fit notifies the reaper and waits. The reaper then deletes idle payloads, evicts the payloads of
-dead letters, and finally evicts the oldest results that have payloads.
+An upload that does not fit, in memory or on a disk, notifies the reaper and waits. The reaper then deletes idle
+payloads, and evicts the oldest results that have payloads. It never evicts the payloads of a message or a dead letter.
 
 | Key | Type | Content |
 |---|---|---|
@@ -39,6 +42,7 @@ dead letters, and finally evicts the oldest results that have payloads.
 | `fog:payload:evictable` | sorted set | Holders that may be evicted, in eviction order |
 | `fog:payload:idle` | sorted set | Idle payloads, scored by the time at which they became idle |
 | `fog:payload:state` | hash | The total sizes by location and by kind, recent problems, and `readers <scope>` |
+| `fog:payload:outboxes` | hash | The services whose outboxes may have unpublished rows with payloads |
 | `fog:payload:part:<copy>:<n>` | string | A part of a payload that is in memory |
 
 Only the reaper may list payloads. Other roles can read a payload only if a message has given them its ID.
@@ -50,9 +54,10 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from fogactors.store.client import FeatureStore
+from fogactors.store.pending import FOREVER_S, Horizon
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import ttl_ms
 from fogactors.tasks.payloads.references import Reference
@@ -64,6 +69,7 @@ BATCH: Final = 200
 """The maximum number of payloads or holders that one request handles."""
 INDEX: Final = "fog:payload:index"
 STATE: Final = "fog:payload:state"
+OUTBOXES: Final = "fog:payload:outboxes"
 SHORTAGES: Final = "fog:payload:shortages"
 """The channel on which a waiting upload publishes a `Shortage`."""
 
@@ -83,7 +89,11 @@ PAYLOAD_GRANTS: Final[RedisGrants] = {
         "~fog:history:index:state +hget",
     ),
     ("metrics-sink",): ("~fog:payload:state +hget",),
-    ("dlq-reaper",): ("~fog:payload:* +hdel +smembers +unlink +zrange +zrank", f"&{SHORTAGES} +subscribe"),
+    ("dlq-reaper",): (
+        "~fog:payload:* +hdel +smembers +unlink +zrange +zrank",
+        f"~{OUTBOXES} +hkeys",
+        f"&{SHORTAGES} +subscribe",
+    ),
 }
 
 _HOLD: Final = LuaScript("payloads/hold")
@@ -103,7 +113,7 @@ class Holder(Struct, frozen=True):
     Attributes:
         keys: Store keys. After the TTL has elapsed, the payloads are kept for as long as any of these keys exists.
         generation: The generation of the task, so that the outcome of an earlier one does not release the payloads.
-        ttl_s: The holder's TTL in seconds, or `None` for the maximum age.
+        ttl_s: The holder's TTL in seconds, or `None` for that of a pending message.
         delay_s: The time in seconds for which the message is delayed, which does not count toward its age.
     """
 
@@ -136,8 +146,9 @@ class StoredCopy(Struct, frozen=True):
 
 
 class Shortage(Struct, frozen=True):
-    """The notification that an upload of `size` bytes is waiting for memory.
+    """The notification that an upload of `size` bytes is waiting for space.
 
+    `kind` is the `HolderKind` if the upload needs memory, and otherwise the `Location` that is full.
     `limit` is the memory that payloads of this kind may use, and `largest` is the maximum total size of one message's
     payloads. Both are in bytes.
     """
@@ -153,13 +164,11 @@ class Swept(Struct, frozen=True):
 
     Attributes:
         unused: The copies that are no longer in the index, and that the reaper must delete.
-        dead_letters: The IDs of the dead letters whose payloads were evicted.
         results: The number of results that were evicted.
         has_more: Whether the next sweep should follow immediately.
     """
 
     unused: list[StoredCopy]
-    dead_letters: list[str]
     results: int
     has_more: bool
 
@@ -171,15 +180,12 @@ class PayloadUsage(Struct, frozen=True, omit_defaults=True):
         size: The size of all payloads in bytes.
         error: The most recent payload store error that any process reported in the last two minutes.
         is_short: Whether an upload had to wait for memory in the last minute.
-        evicted_dead_letters: The number of dead letters whose payloads were evicted. It is reset after a day without
-            such an eviction.
-        evicts_results: Whether results were evicted in the last minute.
+        evicts_results: Whether recent results were evicted in the last minute.
     """
 
     size: int = 0
     error: str = ""
     is_short: bool = False
-    evicted_dead_letters: int = 0
     evicts_results: bool = False
 
 
@@ -267,6 +273,19 @@ class PayloadIndex(FeatureStore):
             "register the payload store", "HSET", STATE, f"readers {scope}", text, durable=False
         )
 
+    async def mark_outbox(self, service: str) -> None:
+        """Record that a service's outbox may have a row with payloads, which the reaper cannot see."""
+        await self.transport.command("mark an outbox", "HSET", OUTBOXES, service, 1)
+
+    async def outboxes(self) -> set[str]:
+        """Return the services whose outboxes are marked."""
+        services = await self.transport.command("list the outboxes", "HKEYS", OUTBOXES, durable=False)
+        return {service.decode(errors="replace") for service in services}
+
+    async def unmark_outbox(self, service: str) -> None:
+        """Record that a worker is publishing the rows of a service's outbox."""
+        await self.transport.command("unmark an outbox", "HDEL", OUTBOXES, service, durable=False)
+
     async def has_folder(self) -> bool:
         """Return whether the store belongs to `fogactors up`, which keeps payloads in its data directory."""
         if not self.transport.is_embedded:
@@ -281,31 +300,45 @@ class PayloadIndex(FeatureStore):
         )
         return [name.decode() for name in replaced]
 
-    async def sweep(self, shortage: Shortage | None, *, idle_s: float, max_age_s: float, dead_s: float) -> Swept:
-        """Remove expired holders and idle payloads. Then evict other payloads until `shortage` is resolved."""
-        unused, dead_letters, results, has_more = await _SWEEP.run(
+    async def request_space(self, shortage: Shortage) -> None:
+        """Ask the reaper to free space for an upload."""
+        await self.transport.command("request space", "PUBLISH", SHORTAGES, json.encode(shortage), durable=False)
+
+    async def sweep(
+        self, shortage: Shortage | None, horizon: Horizon | None, *, idle_s: float, review_s: float, dead_s: float
+    ) -> Swept:
+        """Remove expired holders and idle payloads. Then evict results until `shortage` is resolved.
+
+        Args:
+            shortage: The space that an upload is waiting for, if any.
+            horizon: The times before which no message is pending, or `None` to remove holders at their review time.
+            idle_s: The time in seconds for which an idle payload is kept.
+            review_s: The TTL of the holder of a pending message, in seconds.
+            dead_s: The retention time of dead letters in seconds, or 0 if they do not expire.
+        """
+        unused, results, has_more = await _SWEEP.run(
             self.transport,
             "free payloads",
             idle_ms=ttl_ms(idle_s),
-            max_age_ms=ttl_ms(max_age_s),
-            dead_ms=ttl_ms(dead_s),
+            review_ms=ttl_ms(review_s),
+            dead_ms=ttl_ms(dead_s or FOREVER_S),
+            tasks_ms=horizon.tasks_ms if horizon else None,
+            events_ms=horizon.events_ms if horizon else None,
             wanted=shortage.size if shortage else None,
             wanted_kind=shortage.kind if shortage else None,
             durable=True,
         )
         copies = [_copy(payload_id.decode(), entry) for payload_id, entry in unused]
-        dead_letter_ids = [dead_letter.decode(errors="replace") for dead_letter in dead_letters]
-        return Swept(copies, dead_letter_ids, results, bool(has_more))
+        return Swept(copies, results, bool(has_more))
 
     async def report(self, error: str = "") -> PayloadUsage:
         """Return the usage. If `error` is given, record it first, so that `fogactors status` shows it."""
         reply = await _REPORT.run(self.transport, "read the payload usage", durable=False, error=error)
-        size, text, is_short, evicted_dead_letters, evicts_results = reply
+        size, text, is_short, evicts_results = reply
         return PayloadUsage(
             size=size,
             error=text.decode(errors="replace"),
             is_short=bool(is_short),
-            evicted_dead_letters=evicted_dead_letters,
             evicts_results=bool(evicts_results),
         )
 

@@ -13,20 +13,13 @@ from msgspec import Struct
 from fogactors.core import Actor, StopRequested
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import StoreError
+from fogactors.store.pending import Horizon
 from fogactors.tasks.payloads.client import Payloads, for_each
 from fogactors.tasks.payloads.index import BATCH, SHORTAGES, Location, Shortage, StoredCopy
 from fogactors.util.timings import Timings
 
 AUDIT_S: Final = 3600.0
 """The interval in seconds at which the reaper searches the payload store for copies that are missing from the index."""
-
-
-class DeadLetterPayloadEvicted(Struct, frozen=True, kw_only=True):
-    """A dead letter's payloads were evicted to free the store's memory, so it can no longer be replayed."""
-
-    dead_letter_id: str
-
-    level = "warning"
 
 
 class PayloadCleanupFailed(Struct, frozen=True, kw_only=True):
@@ -38,19 +31,21 @@ class PayloadCleanupFailed(Struct, frozen=True, kw_only=True):
 
 
 class PayloadReaper(Actor[None]):
-    """The actor that deletes unused payloads, and evicts others when an upload is waiting for memory.
+    """The actor that deletes unused payloads, and evicts results when an upload is waiting for space.
 
     Args:
         payloads: The client for the payload store.
-        dead_s: The retention time of dead letters, in seconds.
+        dead_s: The retention time of dead letters in seconds, or 0 if they do not expire.
+        horizon: The times before which no message is pending. Another actor updates them.
         timings: Internal timeouts and intervals, which tests can override.
     """
 
-    def __init__(self, payloads: Payloads, dead_s: float, timings: Timings) -> None:
+    def __init__(self, payloads: Payloads, dead_s: float, horizon: Horizon, timings: Timings) -> None:
         self._payloads = payloads
         self._timings = timings
-        max_age_s = payloads.config.max_age_s
-        self._sweep = partial(payloads.index.sweep, idle_s=timings.payload_idle_s, max_age_s=max_age_s, dead_s=dead_s)
+        self._horizon = None if payloads.config.max_age_s else horizon
+        review_s = payloads.config.review_s
+        self._sweep = partial(payloads.index.sweep, idle_s=timings.payload_idle_s, review_s=review_s, dead_s=dead_s)
         self._shortages: dict[str, Shortage] = {}
         self._is_short = asyncio.Event()
         self._error = ""
@@ -72,7 +67,7 @@ class PayloadReaper(Actor[None]):
                     for shortage in shortages or [None]:
                         await self._free(shortage)
                     if self.ctx.now() >= audit_at and await self._audit():
-                        audit_at = self.ctx.now() + min(AUDIT_S, self._payloads.config.max_age_s)
+                        audit_at = self.ctx.now() + min(AUDIT_S, self._payloads.config.review_s)
                 if self._payloads.keeper.needs_cleanup():  # An uplink or a gateway may have no worker on its machine.
                     await self._payloads.keeper.clean_up()
         raise StopRequested
@@ -84,10 +79,8 @@ class PayloadReaper(Actor[None]):
     async def _free(self, shortage: Shortage | None) -> None:
         has_more = True
         while has_more:
-            swept = await self._sweep(shortage)
+            swept = await self._sweep(shortage, self._horizon)
             has_more = swept.has_more
-            for dead_letter_id in swept.dead_letters:
-                self.ctx.emit(DeadLetterPayloadEvicted(dead_letter_id=dead_letter_id))
             self._unused.update(swept.unused)
             try:
                 await for_each(sorted(self._unused, key=lambda copy: copy.name), self._delete)
@@ -99,7 +92,7 @@ class PayloadReaper(Actor[None]):
         self._unused.remove(copy)
 
     async def _audit(self) -> bool:
-        """Find copies left by an interrupted deletion or a loss of the index, and keep them for the maximum age."""
+        """Find copies left by an interrupted deletion or a loss of the index, and keep them like pending ones."""
         if self._unused:  # These must not be adopted, because they are about to be deleted.
             return False
         locations: list[Location] = ["url"] if self._payloads.config.url else []
@@ -120,7 +113,7 @@ class PayloadReaper(Actor[None]):
         names = await backend.copies("")
         for start in range(0, len(names), BATCH):
             batch = names[start : start + BATCH]
-            replaced = await self._payloads.index.adopt(location, batch, self._payloads.config.max_age_s)
+            replaced = await self._payloads.index.adopt(location, batch, self._payloads.config.review_s)
             for name in replaced:
                 await backend.delete(name)
 

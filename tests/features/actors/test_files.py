@@ -11,8 +11,8 @@ import pytest
 from fogactors import Durable, File, RemoteError, Service, TaskFailure, gather, query
 from fogactors.features.actors.events import ActorBlocked
 from fogactors.features.deadletters.replay import replay_of
+from fogactors.store.pending import REVIEW_S
 from fogactors.tasks.payloads.cache import CACHE_DIR
-from fogactors.tasks.payloads.config import MAX_AGE_S
 from fogactors.tasks.payloads.index import INDEX
 from fogactors.testing import Fog
 from tests.support.errors import raises
@@ -107,7 +107,7 @@ async def stored_after_sweep(fog: Fog) -> int:
     index = fog.submitter.components.payloads.index
     for _ in range(2):  # The first sweep may only mark a payload as idle.
         await asyncio.sleep(0.01)
-        await index.sweep(None, idle_s=0, max_age_s=MAX_AGE_S, dead_s=MAX_AGE_S)
+        await index.sweep(None, None, idle_s=0, review_s=REVIEW_S, dead_s=REVIEW_S)
     return fog.store.execute("HLEN", INDEX)
 
 

@@ -19,7 +19,6 @@ from fogactors import (
 from fogactors.features.deadletters.policy import DlqConfig
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.tasks.payloads.backends import Memory
-from fogactors.tasks.payloads.reaper import DeadLetterPayloadEvicted
 from fogactors.tasks.requests import Pause
 from tests.support.polling import eventually
 from tests.tasks.payloads.support import MIB, clear_cache, data, parts, pass_time, replay, settings, stored_bytes
@@ -276,16 +275,16 @@ async def test_events_cannot_use_the_memory_of_tasks(service, measure):
         assert await (await measure.submit(data(3))).result(30) == 3 * MIB
 
 
-async def test_dead_letters_are_evicted_before_results(service, measure, render):
+async def test_upload_is_rejected_instead_of_evicting_a_dead_letter(service, measure):
     async with service.testing(**SMALL) as fog:
-        await (kept := await render.submit(5, 1)).outcome(30)
+        await (failed := await measure.submit(data(5, 1), True)).outcome(30)
         await asyncio.sleep(60)
-        await (failed := await measure.submit(data(5, 2), True)).outcome(30)
-        assert await (await render.submit(5, 3)).result(30) == data(5, 3)
+        with pytest.raises(StoreFull):
+            await measure.submit(data(5, 2))
         clear_cache()
-        assert await kept.result(5) == data(5, 1)
-        assert [each.dead_letter_id for each in fog.recorder.of(DeadLetterPayloadEvicted)] == [failed]
-        assert (await fog.submitter.components.payloads.index.report()).evicted_dead_letters == 1
+        measure.is_broken = False
+        await replay(fog)
+        assert await failed.result(30) == 5 * MIB
 
 
 async def test_replayed_dead_letter_is_not_evicted(service, measure):

@@ -40,6 +40,14 @@ local function take_skipped(key, number)
   return was_skipped
 end
 
+local function request_key(once) return P .. 'reply:' .. once .. '\n' end
+
+-- Returns whether an idempotency key belongs to a different request. Versions 0.3 and 0.4 stored no fingerprints.
+local function is_conflict(once, fingerprint)
+  local stored = call('MGET', P .. 'reply:' .. once, request_key(once))
+  return fingerprint and stored[1] and stored[2] and stored[2] ~= fingerprint
+end
+
 -- Appends a batch, unless it has been appended before. Returns how many of its idempotency keys were already in use.
 local function append(sender, number, items)
   local key, duplicates = P .. 'sender:' .. sender, 0
@@ -50,10 +58,15 @@ local function append(sender, number, items)
   end
   call('PEXPIRE', key, SENDER_S * 1000)
   for _, item in ipairs(items) do
-    local address, body, once = unpack(item)
-    if once == '' or call('SET', P .. 'reply:' .. once, '', 'NX', 'PX', idempotency_ms) then
+    local address, body, once, fingerprint = unpack(item)
+    if once == '' then
       push(address, body)
-      if once ~= '' then key_bytes = key_bytes + #once + KEY_BYTES end
+    elseif call('SET', P .. 'reply:' .. once, '', 'NX', 'PX', idempotency_ms) then
+      push(address, body)
+      if fingerprint then call('SET', request_key(once), fingerprint, 'PX', idempotency_ms) end
+      key_bytes = key_bytes + 2 * (#once + KEY_BYTES)
+    elseif is_conflict(once, fingerprint) then -- The message is already confirmed, so a worker dead-letters it.
+      push(address, (string.gsub(body, '}%s*$', ',"is_conflict":true}')))
     else
       duplicates = duplicates + 1
     end

@@ -11,6 +11,18 @@ if #received > 0 then call('HDEL', P .. 'replies:' .. sender, unpack(received)) 
 local last = last_of(sender)
 if number <= last then return {'stored'} end
 if after > last then return {'early'} end
+local conflicts, first_requests = {'conflicts'}, {}
+for _, item in ipairs(items) do
+  local _, _, once, fingerprint = unpack(item)
+  if once ~= '' and fingerprint then
+    if is_conflict(once, fingerprint) or (first_requests[once] or fingerprint) ~= fingerprint then
+      conflicts[#conflicts + 1] = once .. ' ' .. fingerprint
+    else
+      first_requests[once] = fingerprint
+    end
+  end
+end
+if #conflicts > 1 then return conflicts end
 if not budget.is_full and not has_room('idempotency_keys') then
   local new = {'keys_full'}
   for _, item in ipairs(items) do

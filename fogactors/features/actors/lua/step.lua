@@ -53,6 +53,7 @@ local function commit(report)
     local is_large = #body > #id + SMALL_REPLY_BYTES
     if is_large and budget.idempotency_keys + key_bytes >= share_of('idempotency_keys') then body = NOT_KEPT end
     call('SET', P .. 'reply:' .. id, body, 'PX', idempotency_ms)
+    call('PEXPIRE', request_key(id), idempotency_ms)
     key_bytes = key_bytes + #body
   end
   set_field(P .. 'state:' .. name, string.sub(address, #name + 2), report.record or '')

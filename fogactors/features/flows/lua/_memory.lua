@@ -54,9 +54,18 @@ local function keys_of_flow(flow)
   return {flow, flow .. ':open', flow .. ':pending', flow .. ':ready', flow .. ':taken'}
 end
 
+-- Stops counting a failed flow as live data.
+local function unprotect(flow)
+  local bytes = tonumber(redis.call('HGET', flow, 'protected'))
+  if not bytes then return end
+  redis.call('HDEL', flow, 'protected')
+  charge('steps', 0 - bytes, redis.call('PTTL', flow))
+end
+
 -- Reverses `close` for a flow that can be resumed. It must be called before such a flow grows or gets new keys.
 local function revive(flow, id)
   if not has(flow, 'kept') then return end
+  unprotect(flow)
   for _, key in ipairs(keys_of_flow(flow)) do redis.call('PERSIST', key) end
   set_size('flows', flow, size_of(flow))
   redis.call('ZADD', DUE, now_ms(), id)

@@ -5,7 +5,6 @@
 -- because it may stay in the broker and need to be cancelled again.
 
 --- @include results/_storing
---- @include statuses/_due
 --- @import fogactors.store.budget: CANCELLATION_BYTES
 --- @keys result_key, cancelled, attempt_key
 --- @args body, generation:number, ttl_ms, notification, task_id, keep_ms:number, chunk:list
@@ -41,9 +40,7 @@ hooks.unique_on_recorded(task_id, stored)
 hooks.payloads_on_recorded(task_id, stored)
 local kind, now = redis.call('TYPE', cancelled).ok, now_ms()
 if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', cancelled) end
--- A delayed task stays in the broker until it is due, and would run if its cancellation had expired by then.
-local due_ms = due_time(task_id) or now
-redis.call('ZADD', cancelled, math.max(now, due_ms) + keep_ms, generation .. ':' .. task_id)
+redis.call('ZADD', cancelled, now + keep_ms, generation .. ':' .. task_id)
 -- Delete more expired cancellations than are added, but not so many that other clients have to wait.
 local gone = redis.call('ZRANGE', cancelled, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
 if #gone > 0 then redis.call('ZREM', cancelled, unpack(gone)) end

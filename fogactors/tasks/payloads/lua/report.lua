@@ -13,6 +13,5 @@ return {
   counter('memory') + counter('disk') + counter('url'),
   is_recent('error_at', 120) and redis.call('HGET', COUNTERS, 'error') or '',
   is_recent('waited_at', 60) and 1 or 0,
-  is_recent('dead_letters_at', 86400) and counter('dead_letters') or 0,
   is_recent('results_at', 60) and 1 or 0,
 }

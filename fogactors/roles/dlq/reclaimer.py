@@ -1,0 +1,148 @@
+"""Delete the data of tasks that can no longer arrive. See `fogactors.store.pending` and `horizon`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from fogactors.bus.backlogs import QueueBacklog
+from fogactors.core import Actor
+from fogactors.core.scopes import move_on_when
+from fogactors.errors import BusError, ConfigError, StoreError
+from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.unique_store import UniqueStore
+from fogactors.features.steps.store import StepStore
+from fogactors.roles.base import RoleContext
+from fogactors.roles.dlq.horizon import EmptyTimes, Occupancy
+from fogactors.store.pending import Horizon, PendingStore
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.payloads.index import PayloadIndex
+from fogactors.wire.messages import Heartbeat
+from fogactors.wire.topology import DLQ, EVENTS_PREFIX, RESULTS_PENDING, delayed_s, is_delay_queue
+from fogactors.wire.work import work_delay_queue
+
+REVIEW_EVERY_MS: Final = 6 * 3600 * 1000
+"""The interval between reviews. Each of them scans the store's keys."""
+LATE_S: Final = 3600.0
+"""The age at which a timer or a site's backlog counts as waiting, in seconds.
+
+It is much shorter than the time until any review.
+"""
+
+
+class ReclaimFailed(Struct, frozen=True, kw_only=True):
+    """The reaper cannot list the queues or the keys, so it keeps the files of events and the data of purged tasks."""
+
+    error: str
+
+    level = "warning"
+
+
+class Reclaimer(Actor[None]):
+    """The actor that advances the horizon and reviews the data behind it. Several can safely run at the same time."""
+
+    def __init__(self, context: RoleContext, config: ExecutorConfig, horizon: Horizon) -> None:
+        self._store = context.store
+        self._pending = PendingStore(context.store.transport)
+        self._read_backlogs = context.read_backlogs
+        self._interval_s = context.timings.horizon_s
+        self._config = config
+        self._horizon = horizon
+        self._tasks = EmptyTimes(config.consumer_timeout_s * 1000)
+        self._events = EmptyTimes(config.consumer_timeout_s * 1000)
+        self._reviewed_at_ms = 0
+        self._reviewed_to_ms = 0
+        self._has_warned = False
+        self._served_outboxes: set[str] = set()
+
+    async def on_start(self) -> None:
+        self.ctx.send_after(self._interval_s, None)
+
+    async def handle(self, message: None) -> None:
+        async with move_on_when(self.ctx.wait_stop):
+            try:
+                await self._check()
+                self._has_warned = False
+            except (BusError, ConfigError, StoreError) as error:
+                if not self._has_warned:
+                    self.ctx.emit(ReclaimFailed(error=str(error)))
+                self._has_warned = True
+        self.ctx.send_after(self._interval_s, None)
+
+    async def _check(self) -> None:
+        now_ms = await self._pending.now_ms()
+        await self._advance(now_ms)
+        horizon_ms = self._horizon.tasks_ms
+        if max(now_ms - self._reviewed_at_ms, horizon_ms - self._reviewed_to_ms) >= REVIEW_EVERY_MS:
+            await self._review(horizon_ms)
+            self._reviewed_at_ms = now_ms
+            self._reviewed_to_ms = horizon_ms
+
+    async def _advance(self, now_ms: int) -> None:
+        queues = await self._read_backlogs()
+        tasks = await self._places_in_store()
+        events: dict[str, Occupancy] = {}
+        for name, backlog in queues.items():
+            occupancy = _occupancy(name, backlog)
+            is_shared = name == DLQ or bool(delayed_s(name))
+            if is_shared or name.startswith(EVENTS_PREFIX):
+                events[name] = occupancy
+            if is_shared or _has_tasks(name, queues):
+                tasks[name] = occupancy
+
+        self._horizon.tasks_ms = self._tasks.check(tasks, now_ms)
+        self._horizon.events_ms = self._events.check(events, now_ms)
+
+    async def _places_in_store(self) -> dict[str, Occupancy]:
+        """Return the state of the fair queues, the actors' mailboxes and timers, the outboxes and the sites."""
+        is_waiting: dict[str, bool] = {}
+        for limit in await limit_backlogs(self._store):
+            is_waiting[f"limit {limit.service} {limit.task}"] = limit.waiting > 0
+
+        actors = ActorInspection(self._store)
+        types, _ = await actors.summary()
+        for name, counts in types.items():
+            is_waiting[f"actor {name}"] = counts.ready + counts.blocked + counts.retrying > 0
+        for service in {name.partition("/")[0] for name in types}:
+            is_waiting[f"timers {service}"] = await actors.is_overdue(service, LATE_S)
+
+        beats = await self._store.heartbeats(prune=False)
+        for service in await self._unswept_outboxes(beats):
+            is_waiting[f"outbox {service}"] = True
+
+        uplinks = {beat.node: beat.uplink for beat in beats if beat.uplink}
+        for site in await self._store.sites.names():
+            is_waiting[f"site {site}"] = site not in uplinks or uplinks[site].age_s > LATE_S
+        return {name: "waiting" if waits else "empty" for name, waits in is_waiting.items()}
+
+    async def _unswept_outboxes(self, beats: list[Heartbeat]) -> set[str]:
+        """Return the marked outboxes, and unmark those whose services have had a worker since the last check."""
+        index = PayloadIndex(self._store)
+        marked = await index.outboxes()
+        served = marked & {service for beat in beats for service in beat.services}
+        for service in served & self._served_outboxes:
+            await index.unmark_outbox(service)
+        self._served_outboxes = served
+        return marked
+
+    async def _review(self, horizon_ms: int) -> None:
+        await self._pending.reclaim_cancellations(horizon_ms)
+        await UniqueStore(self._store).reclaim(horizon_ms)
+        await FlowStore(self._store).reclaim(horizon_ms)
+        if not self._config.step_ttl_s:
+            await StepStore(self._store).reclaim(horizon_ms, self._config.result_ttl_s)
+
+
+def _has_tasks(queue: str, queues: Mapping[str, QueueBacklog]) -> bool:
+    """Return whether a queue can hold tasks, their outcomes, or messages for actors."""
+    return queue == RESULTS_PENDING or is_delay_queue(queue) or work_delay_queue(queue) in queues
+
+
+def _occupancy(queue: str, backlog: QueueBacklog) -> Occupancy:
+    if backlog.stalled or (backlog.ready and not delayed_s(queue)):
+        return "waiting"
+    return "busy" if backlog.unsettled else "empty"

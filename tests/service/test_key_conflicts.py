@@ -1,0 +1,108 @@
+"""An idempotency key identifies one request. Another request with the same key is never dropped silently."""
+
+import asyncio
+
+import pytest
+from msgspec import Raw, json
+
+from fogactors import Durable, IdempotencyConflict, Service, TaskFailed
+from fogactors.features.actors.fallback import batch_item
+from fogactors.features.actors.store import ActorStore, Batch
+from fogactors.ops.dlq import Operator, Selection
+from fogactors.wire.messages import ActorMessage
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time]
+
+shop = Service("shop")
+
+
+@shop.task(name="charge")
+async def charge(cents: int, notes: dict[str, int] | None = None, tags: frozenset[int] = frozenset()) -> int:
+    return cents
+
+
+pay = charge.options(idempotency_key="order-7")
+
+
+@shop.actor
+class Cart(Durable):
+    items: list[str] = []  # noqa: RUF012
+
+    async def add(self, item: str) -> list[str]:
+        self.items.append(item)
+        return self.items
+
+    async def remove(self, item: str) -> None:
+        self.items.remove(item)
+
+    async def read(self) -> list[str]:
+        return self.items
+
+    async def check_out(self, cents: int) -> str:
+        return (await pay.submit(cents)).id
+
+
+async def test_task_with_different_arguments_is_rejected():
+    async with shop.testing():
+        first = await pay.submit(1250)
+        with pytest.raises(IdempotencyConflict, match="order-7"):
+            await pay.submit(9900)
+        assert await pay.submit(1250) == first
+
+
+async def test_order_of_keys_and_sets_is_not_a_difference():
+    async with shop.testing():
+        first = await pay.submit(1, {"a": 1, "b": 2}, frozenset([0, 8]))
+        assert await pay.options(priority="high").submit(1, {"b": 2, "a": 1}, frozenset([8, 0])) == first
+
+
+async def test_key_of_version_0_4_matches_any_request():
+    async with shop.testing() as fog:
+        first = await pay.submit(1250)
+        fog.store.execute("DEL", *fog.store.execute("KEYS", "fog:once:@request:*"))
+        assert [await pay.submit(cents) for cents in (1, 2)] == [first, first]
+
+
+async def test_task_that_a_turn_has_committed_becomes_a_dead_letter():
+    async with shop.testing() as fog:
+        await pay.submit(1250)
+        second = shop.handle(await Cart.ref("ada").ask(Cart.check_out, 9900))
+        with pytest.raises(TaskFailed, match="IdempotencyConflict"):
+            await second.result(10)
+        await asyncio.sleep(5)
+        await Operator(fog.bus, fog.submitter.components.store).replay(Selection())
+        await asyncio.sleep(5)
+        assert await second.result(10) == 9900
+
+
+@pytest.mark.parametrize(("method", "item"), [(Cart.add, "milk"), (Cart.remove, "tea")])
+async def test_different_actor_message_is_rejected(method, item):
+    async with shop.testing():
+        cart = Cart.ref("ada").options(idempotency_key="request-17")
+        await cart.ask(Cart.add, "tea")
+        with pytest.raises(IdempotencyConflict, match="request-17"):
+            await cart.tell(method, item)
+        assert await cart.ask(Cart.add, "tea") == ["tea"]
+
+
+@pytest.mark.parametrize("verb", ["tell", "ask"])
+async def test_only_one_of_two_concurrent_messages_is_accepted(verb):
+    async with shop.testing():
+        send = getattr(Cart.ref("ada").options(idempotency_key="request-17"), verb)
+        _, error = await asyncio.gather(send(Cart.add, "tea"), send(Cart.add, "milk"), return_exceptions=True)
+        assert isinstance(error, IdempotencyConflict)
+        assert await Cart.ref("ada").ask(Cart.read) == ["tea"]
+
+
+async def test_confirmed_actor_message_becomes_a_dead_letter():
+    args = Raw(b'{"item":"milk"}')
+    message = ActorMessage(id="m", address="shop/Cart/ada", method="add", args=args, idempotency_key="request-17")
+    async with shop.testing() as fog:
+        cart = Cart.ref("ada").options(idempotency_key="request-17")
+        await cart.ask(Cart.add, "tea")
+        # This is how a message arrives from an edge site, or after a store outage.
+        batch = Batch("sender", 1, 0, [batch_item(message, json.encode(message))])
+        await ActorStore(fog.submitter.components.store).post_queued("shop", batch)
+        await asyncio.sleep(5)
+        assert [each.error.type for each in fog.dead_letters] == ["IdempotencyConflict"]
+        assert await cart.ask(Cart.add, "tea") == ["tea"]
