@@ -10,7 +10,7 @@ from rich.text import Text
 from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.cli.application import find_service
 from fogactors.cli.celery import Beat, CeleryApp, check_celery
-from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
+from fogactors.cli.common import Imports, Json, in_loop, load_settings, locate_project, print_json, print_line
 from fogactors.cli.control import EXIT_NO_PROCESSES, NodeOption, WaitOption, ask_roles, print_replies
 from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
@@ -49,6 +49,7 @@ def check(
     beat: Beat = None,
 ) -> None:
     """Check for conflicting settings and for tasks, handlers, calls and schedules that can never run."""
+    locate_project([*(services or ()), *(imports or ())])
     settings = load_settings(imports)
     findings = find(settings)
     findings += unrunnable(settings, tiers_of(settings), [find_service(target) for target in services or ()])

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import wraps
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -20,17 +21,22 @@ from fogactors.runtime import boot
 from fogactors.runtime.config.check import check
 from fogactors.runtime.config.load import override
 from fogactors.runtime.config.settings import URL_VARIABLE, Settings, load, updated
-from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
+from fogactors.runtime.discovery import attach, find_config, find_for_command, remember, use, with_instance
 from fogactors.store import Store
 from fogactors.util.text import printable, printable_json
 
 
 @dataclass(slots=True)
 class _State:
-    """The global options, which precede the command name."""
+    """The global options, which precede the command name.
+
+    Attributes:
+        origins: The directories in which the search for `actors.toml` starts.
+    """
 
     config: Path | None = None
     debug: bool = False
+    origins: tuple[Path, ...] = (Path(),)
 
 
 state = _State()
@@ -55,10 +61,43 @@ OutFile = Annotated[
 ]
 
 
+def config_file() -> Path | None:
+    """Return the file that `--config` specifies, or else the project's `actors.toml` if it has one."""
+    return state.config or find_config(*state.origins)
+
+
+def locate_project(targets: Iterable[str], *, is_root: bool = False) -> None:
+    """Also look for `actors.toml` where the application's clients do: around the modules that define its services.
+
+    Args:
+        targets: The services, each as `MODULE:NAME`. They are not imported.
+        is_root: Whether the working directory is the root of the project, so that its parents are not searched.
+    """
+    origins = [directory for target in targets if (directory := _module_directory(target.partition(":")[0]))]
+    found = find_config(*origins, Path())
+    if is_root and found is not None and found.parent in Path.cwd().parents:
+        state.origins = ()
+    else:
+        state.origins = (*origins, Path())
+
+
+def _module_directory(module: str) -> Path | None:
+    package, *names = module.split(".")
+    # Look up only the top-level name, because finding a submodule would import its package.
+    spec = PathFinder.find_spec(package, ["", *sys.path]) if package else None
+    if spec is None:
+        return None
+    directory = Path(next(iter(spec.submodule_search_locations or ()), None) or Path(spec.origin or "").parent)
+    for name in names:
+        if (directory / name).is_dir():
+            directory /= name
+    return directory
+
+
 def load_settings(
     imports: list[str] | None = None, options: Mapping[str, str | None] | None = None, *, is_client: bool = True
 ) -> Settings:
-    """Load settings from `--config`, from `./actors.toml` or from the defaults. Raises `ConfigError`.
+    """Load settings from `--config`, from the project's `actors.toml` or from the defaults. Raises `ConfigError`.
 
     Args:
         imports: Additional task modules.
@@ -68,7 +107,7 @@ def load_settings(
     env = override(os.environ, options or {})
     if not is_client:
         env.pop(URL_VARIABLE, None)
-    settings = load(state.config, env, default_ok=True)
+    settings = load(config_file(), env, default_ok=True)
     # Task modules may be in the current directory. Python adds that directory to `sys.path` automatically for `python
     # -m`, but not for an installed script.
     if "" not in sys.path:

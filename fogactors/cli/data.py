@@ -73,7 +73,7 @@ def forget(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Detach services from a stopped `fogactors up`, so that they run in memory again.
+    """Detach services from a stopped `fogactors up`, so that they no longer wait for it.
 
     The data directory is not changed."""
     name = Service(service).name if service else ""  # Creating a service validates its name.

@@ -144,7 +144,7 @@ def _version(wanted: bool) -> None:
 def options(
     config: Annotated[
         Path | None,
-        typer.Option("--config", "-c", metavar="FILE", description="Use this file instead of ./actors.toml."),
+        typer.Option("--config", "-c", metavar="FILE", description="Use this file instead of actors.toml."),
     ] = None,
     debug: Annotated[bool, typer.Option("--debug", description="Show tracebacks, and let profilers attach.")] = False,
     show_version: Annotated[
@@ -156,6 +156,7 @@ def options(
     del show_version
     state.config = config
     state.debug = debug
+    state.origins = (Path(),)
     if parent is not None:  # `fogactors demo` passes this option to its subprocesses.
         exit_with_parent(parent)
 

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import run_main, state, with_discovered
+from fogactors.cli.common import config_file, run_main, with_discovered
 from fogactors.cli.workers import Application, WorkerCommand
 from fogactors.core.scopes import background
 from fogactors.edge.gateway import start_gateway
@@ -89,7 +89,7 @@ async def _serve_role(command: WorkerCommand, settings: Settings, roles: tuple[s
         if "dlq-reaper" in roles:
             await process.start_background(partial(start_gateway, program))
         if ROLES[name].runs_broker:
-            path = state.config or Path(DEFAULT_FILE)
+            path = config_file() or Path(DEFAULT_FILE)
             await process.start_background(partial(follow_settings, path, command.settings, program.context.reloaded))
         await process.start_store_check(program)
         if name == "metrics-sink":
@@ -298,7 +298,7 @@ async def _serve_operators(settings: Settings, site: Site, application: Applicat
     from fogactors.ops.sites import send_reports  # Only an edge site needs this module.
 
     version = application.manifest.version if application.manifest else ""
-    async with background(partial(site.management.run, settings.bus.url, state.config)):
+    async with background(partial(site.management.run, settings.bus.url, config_file())):
         await send_reports(settings, site.uplink, site.management, version)
 
 

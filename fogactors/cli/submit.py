@@ -1,6 +1,6 @@
 """The `fogactors submit` command, which submits one task and prints its result.
 
-If the broker is embedded, the command also runs the task.
+With a `memory://` URL, the command also runs the task.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from fogactors.cli.common import (
     ServiceTarget,
     advising_json,
     checked,
+    config_file,
     load_settings,
+    locate_project,
     print_json,
     print_result,
     run_main,
-    state,
     task_arguments,
     with_discovered,
 )
@@ -38,6 +39,7 @@ from fogactors.errors import ConfigError
 from fogactors.roles.registry import WORK
 from fogactors.runtime.boot import Stopping, print_stderr
 from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.discovery import NO_BROKER
 from fogactors.runtime.observe.log import Log, log_to_stderr
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
@@ -84,6 +86,7 @@ def submit(
     """Submit a task and print its result.
 
     Exits 1 if the task fails."""
+    locate_project([service] if service else imports or ())
     if service:
         owner = find_service(service)
     else:
@@ -92,6 +95,8 @@ def submit(
         raise ConfigError("--on requires --service, because only the tasks of a service can have a label")
 
     settings = _settings_for(owner, imports)
+    if settings.is_unconfigured:
+        raise ConfigError(NO_BROKER)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(
             "[bus] url is memory://, so the task would be lost when this command exits; --no-wait requires "
@@ -198,7 +203,7 @@ async def _submit_to(settings: Settings, service: Service, call: TaskCall[Any], 
     if settings.bus.is_embedded:
         host = nullcontext()
     else:
-        host = hosting(settings, [service], state.config)
+        host = hosting(settings, [service], config_file())
     async with host, service:
         return await _report(service.submit(call), service.internals, output)
 

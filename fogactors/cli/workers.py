@@ -22,7 +22,7 @@ import typer
 from fogactors.bus.connect import sharing_connections
 from fogactors.cli.application import find_service
 from fogactors.cli.celery import TARGET, load_worker, module_of
-from fogactors.cli.common import checked, load_settings, run_main, state
+from fogactors.cli.common import checked, config_file, load_settings, locate_project, run_main, state
 from fogactors.core.scopes import background, move_on_when
 from fogactors.embedded.journal import Journal
 from fogactors.errors import ConfigError, StoppedAtBoot
@@ -43,7 +43,7 @@ from fogactors.runtime.workers.messages import ImportRequest, Manifest
 from fogactors.runtime.workers.parent import EXIT_MARGIN_S, ForkServer, ImportedProcess, ImportFailed, Workers, load
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
-from fogactors.service.worker import serve
+from fogactors.service.worker import serve, start_guest_jobs
 from fogactors.tasks.output import capture_output
 from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process.setup import preload
@@ -144,11 +144,13 @@ class Application:
         If the block raises `typer.Exit` with the code `RESTART`, the command starts again.
         """
         restart = restart_command()
+        modules = [*map(module_of, command.services), *(command.imports or ())]
+        locate_project(modules, is_root=command.name == "up")
         ignore_hangups()  # There are no processes to replace yet.
         hide_memory(unless=state.debug)
         application = cls(command, _start_fork_server(command))
         try:
-            application._import(data)
+            application._import(modules, data)
             yield application
         except typer.Exit as leave:
             if leave.exit_code != RESTART:
@@ -159,11 +161,10 @@ class Application:
             application._close()
         restart()
 
-    def _import(self, data: Path | None) -> None:
+    def _import(self, modules: Sequence[str], data: Path | None) -> None:
         command = self._command
         if command.reloads:
-            modules = [*map(module_of, command.services), *(command.imports or ())]
-            self._watcher = SourceWatcher(modules, data, state.config)
+            self._watcher = SourceWatcher(modules, data, config_file())
         if self._server is None:
             return
 
@@ -527,13 +528,14 @@ async def _serve(
     resources = [resource for service in services for resource in service.internals.resources]
     async with background(stopping.obey_parent), link.connected(health, events, resources), AsyncExitStack() as stack:
         stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
-        await stack.enter_async_context(hosting(settings, services, state.config))
+        await stack.enter_async_context(hosting(settings, services, config_file()))
         if sole is not None:
             await stack.enter_async_context(opened(sole.internals.resources, retry_open=True, stop=stopping.event))
         program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
         await stack.enter_async_context(
             background(partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping))
         )
+        await start_guest_jobs(program, services)
         await _run_services(services, sole, program, link, stopping, is_up=is_up)
         await program.drain()
     return stopping.finish()

@@ -180,7 +180,8 @@ class AsyncOutbox:
 
 def _begin(connection: sa.Connection) -> sa.RootTransaction:
     """Start a publisher's transaction. The pool restores the application's isolation level afterward."""
-    if connection.dialect.name == "postgresql":  # At a stricter level, concurrent publishers abort each other.
+    # At a stricter level, publishers abort each other, and MySQL locks the gaps into which the application inserts.
+    if connection.dialect.name in ("postgresql", "mysql", "mariadb"):
         connection.execution_options(isolation_level="READ COMMITTED")
     return connection.begin()
 
@@ -268,6 +269,8 @@ class _Queries:
     def lease(self, lease: RowLease) -> list[LeasedRow]:
         columns = self._table.c
         is_available = self._is_own & ~columns.due.between(lease.now, lease.horizon)
+        if lease.prefix:
+            is_available &= columns.id.startswith(lease.prefix)
         first = sa.select(columns.id).where(is_available).order_by(columns.due, columns.created).limit(lease.limit)
         row_ids = self._connection.scalars(first.with_for_update(skip_locked=True)).all()
         if not row_ids:
@@ -286,7 +289,7 @@ class _Queries:
     def postpone(self, row_id: str, due: float, error: str) -> None:
         self._connection.execute(self._table.update().where(self._table.c.id == row_id).values(due=due, error=error))
 
-    def count_stalled(self, attempts: int, created: float) -> int:
+    def count_stalled(self, attempts: int, now: float, age_s: float) -> int:
         columns = self._table.c
-        is_stalled = (columns.attempts >= attempts) | (columns.created < created)
+        is_stalled = (columns.attempts >= attempts) | ~columns.created.between(now - age_s, now + age_s)
         return self._connection.execute(sa.select(sa.func.count()).where(self._is_own, is_stalled)).scalar_one()

@@ -1,4 +1,4 @@
-"""Locate the `fogactors up` instance for programs and commands that have no broker configured.
+"""Locate a project's `actors.toml`, and its `fogactors up` instance if no broker is configured.
 
 A *link directory* contains symbolic links to instance files:
 
@@ -6,8 +6,8 @@ A *link directory* contains symbolic links to instance files:
     services/<name>     the instance that a service has used
     durable             the project's last instance that had a data directory
 
-Links remain after the instance stops. If a service has a link to a stopped instance, its clients wait or fail. They
-never fall back to an in-memory broker.
+Links remain after the instance stops. If a service has a link to a stopped instance, its clients wait for the
+instance to restart.
 
 Each link is written to two directories, because neither is visible to all clients. The project's `.fogactors` directory
 can be found by any user in any environment, including cron and sudo. The user's state directory can be found wherever
@@ -31,7 +31,7 @@ import anyio
 from msgspec.structs import replace
 
 from fogactors.errors import BusUnavailable, ConfigError
-from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.settings import DEFAULT_FILE, Settings
 from fogactors.runtime.instance import (
     INSTANCE_FILE,
     Instance,
@@ -46,8 +46,37 @@ PROJECT_LINKS: Final = ".fogactors"
 CELERY: Final = "celery"
 """The default service of Celery applications. Unrelated projects share this name, so it is linked only in a project."""
 POLL_S: Final = 0.1
+NO_BROKER: Final = (
+    "no broker is configured, and `fogactors up` is not running; start `fogactors up`, set a broker URL "
+    "([bus] url in actors.toml, FOGACTORS_BUS__URL or FOGACTORS_URL), or set FOGACTORS_URL=memory:// to run in this "
+    "process and lose unfinished work at exit"
+)
 
 _log: Final = logging.getLogger("fogactors.service")
+
+
+# -- finding the configuration file
+
+
+def find_config(*origins: Path) -> Path | None:
+    """Return the `actors.toml` in the working directory, or else the first one in the projects that contain `origins`.
+
+    The search moves up from each origin. It stops at the root of a repository, or where `fogactors up` was started.
+    """
+    if _exists(Path(DEFAULT_FILE)):
+        return Path(DEFAULT_FILE)
+    for origin in origins:
+        for directory in _enclosing_directories(origin):
+            if _exists(directory / DEFAULT_FILE):
+                return directory / DEFAULT_FILE
+            if _exists(directory / ".git") or _exists(directory / PROJECT_LINKS):
+                break
+    return None
+
+
+def find_program_config(origin: Path) -> Path | None:
+    """Return the `actors.toml` of a program whose service is defined in the directory `origin`."""
+    return find_config(origin, *_program_directories())
 
 
 # -- finding an instance
@@ -65,8 +94,7 @@ def find(service: str = "", origin: Path = Path()) -> Path | None:
         links += _service_links([directory], service)
         links.append(directory / INSTANCE_FILE)
     if service:
-        # For code installed outside its project, locate the project from the main script and the working directory.
-        others = _project_directories(*map(Path, sys.path[:1]), Path())
+        others = _project_directories(*_program_directories())
         links += _service_links([*others, *_user_directories()], service)
         links += [directory / INSTANCE_FILE for directory in others]
     return next(filter(_exists, links), None)
@@ -288,13 +316,21 @@ def _user_directories() -> list[Path]:
 
 def _project_directories(*starts: Path) -> list[Path]:
     """Return the link directories found in each of `starts` and in its parent directories, nearest first."""
-    candidates: list[Path] = []
-    for start in starts:
-        with suppress(OSError):  # The working directory may be inaccessible or may have been deleted.
-            start = start.resolve()
-            parents = [parent for parent in start.parents if not _is_shared(parent)]
-            candidates += [directory / PROJECT_LINKS for directory in (start, *parents)]
+    candidates = [directory / PROJECT_LINKS for start in starts for directory in _enclosing_directories(start)]
     return _override() or list(filter(_exists, dict.fromkeys(candidates)))
+
+
+def _program_directories() -> list[Path]:
+    """Return the main script's directory and the working directory, which locate the project of installed code."""
+    return [*map(Path, sys.path[:1]), Path()]
+
+
+def _enclosing_directories(start: Path) -> list[Path]:
+    """Return a directory and those of its parents that may be its project, nearest first."""
+    with suppress(OSError):  # The working directory may be inaccessible or may have been deleted.
+        start = start.resolve()
+        return [start, *(parent for parent in start.parents if not _is_shared(parent))]
+    return []
 
 
 def _is_shared(directory: Path) -> bool:
@@ -358,7 +394,7 @@ def _write_link(directory: Path, link: Path, target: Path) -> None:
     for folder in (directory, link.parent):
         with suppress(FileExistsError):
             folder.mkdir(parents=not is_project)
-            folder.chmod(0o755)  # Other users must see the links, or their clients would run tasks in memory.
+            folder.chmod(0o755)  # Other users must see the links, so that their clients can name the owner.
         if is_project and (folder.is_symlink() or not _is_own(folder)):
             raise PermissionError(errno.EPERM, "it is a symbolic link or belongs to another user")
     if is_project:

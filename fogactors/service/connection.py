@@ -193,16 +193,15 @@ class ServiceConnection:
                 finally:
                     state.is_closing = False
 
-    async def run[T](self, function: Callable[[DirectClient], Awaitable[T]], creates_work: bool = False) -> T:
+    async def run[T](self, function: Callable[[DirectClient], Awaitable[T]]) -> T:
         """Call `function` with the service's `DirectClient`, in the event loop that owns the connection.
 
         Raises:
-            UsageError: The service is not connected, its event loop is blocked, or `creates_work` is true and the
-                client no longer accepts work.
+            UsageError: The service is not connected, or its event loop is blocked.
         """
         loop = self.pinned_loop
         if loop is not None and loop is not asyncio.get_running_loop():
-            return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.start_timeout_s)
+            return await LoopCall(loop, self.run, function).wait(start_timeout=self.start_timeout_s)
 
         state = self._state
         if state.client is None and (self.is_borrowed or self._loop is not None) and not state.is_closing:
@@ -216,9 +215,6 @@ class ServiceConnection:
                 f"{self._title} is not connected; use it in an `async with` block, or call its `blocking` API in a "
                 "thread, for example with `asyncio.to_thread` or Django's `sync_to_async`"
             )
-
-        if creates_work:
-            state.client.check()
         return await function(state.client)
 
     async def _connect_in_worker(self) -> None:

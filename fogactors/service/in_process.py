@@ -1,60 +1,23 @@
-"""Safety checks for a service that uses an in-memory broker and runs its tasks in the submitting process."""
+"""Report the work that is lost when a service with a `memory://` URL stops."""
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Final
 
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.embedded.store.registry import embedded_store
-from fogactors.errors import ConfigError
 from fogactors.features.actors.store import PREFIX as ACTORS
 from fogactors.features.messaging.event import group_queue
 from fogactors.runtime.connect import Clients, routes_of
-from fogactors.runtime.discovery import find
 from fogactors.store import placements_key
-from fogactors.util.clock import monotonic
-from fogactors.util.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import delayed_s
 
-RECHECK_S: Final = 0.05
-"""The minimum interval between checks for a `fogactors up` instance, in seconds.
-
-Checks are throttled because a check takes longer than submitting a task.
-"""
-
 _log: Final = logging.getLogger("fogactors.service")
-
-
-class Fallback:
-    """A check that detects when a service running in memory should be using `fogactors up` instead.
-
-    It applies only if the service fell back to an in-memory broker because no other broker was configured or found.
-    """
-
-    def __init__(self, service: str, origin: Path) -> None:
-        self._service = service
-        self._origin = origin
-        self._next_check = 0.0
-
-    def check(self) -> None:
-        """Raise `ConfigError` if `fogactors up` has been started for the service since this process connected.
-
-        The check is skipped for calls that are made from a running task.
-        """
-        if monotonic() < self._next_check or causation_id() is not None:
-            return
-        if find(self._service, self._origin):
-            raise ConfigError(
-                f"`fogactors up` has been started for service {self._service or 'default'}, but this process still "
-                "uses an in-memory broker; restart this process to connect to `fogactors up`"
-            )
-        self._next_check = monotonic() + RECHECK_S
 
 
 async def report_unfinished(clients: Clients, service: str, subscriptions: Iterable[tuple[str, str]]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from fogactors.features.flows.model import FlowState, ResultPage, StepStatus
     from fogactors.features.flows.submit import FlowSubmission
     from fogactors.features.messaging.event import Event
+    from fogactors.runtime.config.settings import Settings
     from fogactors.service.background import BackgroundJob
     from fogactors.service.client.base import Client
     from fogactors.service.client.direct import DirectClient
@@ -71,10 +73,9 @@ class ServiceInternals:
 
     Attributes:
         title: The name of the service in error messages.
-        origin: The directory in which the search for the service's `fogactors up` instance starts.
+        origin: The directory in which the search for the service's `actors.toml` and `fogactors up` instance starts.
+        guest_jobs: The background jobs for workers that import the service, but do not run it.
         connects_in_child: Whether a child process opens its own connections instead of using those of its worker.
-        missing_broker: If set, connecting without a broker raises `BusUnavailable` with this text instead of running
-            in memory.
     """
 
     def __init__(self, service: Service, origin: Path) -> None:
@@ -86,13 +87,13 @@ class ServiceInternals:
         self.event_handlers: list[ServiceSubscription] = []
         self.functions: dict[str, RemoteFunction[..., Any, Any]] = {}
         self.background_jobs: dict[str, BackgroundJob] = {}
+        self.guest_jobs: dict[str, BackgroundJob] = {}
         self.actor_types: dict[str, ActorType] = {}
         self.all_resources: list[Resource[Any]] = []
 
         self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = origin
         self.connects_in_child = False
-        self.missing_broker = ""
 
     # -- definitions
 
@@ -124,6 +125,13 @@ class ServiceInternals:
 
     # -- the connection
 
+    def load_settings(self) -> Settings:
+        """Load the settings of the service's project, without looking for a broker. Raises `ConfigError`."""
+        from fogactors.runtime.config.settings import load
+        from fogactors.runtime.discovery import find_program_config
+
+        return load(find_program_config(self.origin), os.environ, default_ok=True)
+
     @property
     def is_relayed(self) -> bool:
         """Whether this is a child process whose worker performs the service's operations."""
@@ -154,7 +162,7 @@ class ServiceInternals:
             from fogactors.service.client.offload import use_offloadable
 
             return use_offloadable(self, offloadable, operation)
-        return self.connection.run(operation, creates_work)
+        return self.connection.run(operation)
 
     def send[T](self, operation: Callable[[Client], Awaitable[T]]) -> Awaitable[T]:
         """Run an operation that creates work. See `use`."""

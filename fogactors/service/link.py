@@ -21,7 +21,7 @@ from fogactors.errors import (
 from fogactors.features.messaging.session import Session
 from fogactors.runtime.config.settings import Settings, load, with_urls
 from fogactors.runtime.connect import connect, create_submitter, open_session, routes_of
-from fogactors.runtime.discovery import attach, find, remember, with_instance
+from fogactors.runtime.discovery import NO_BROKER, attach, find, find_program_config, remember, with_instance
 from fogactors.service.client.direct import DirectClient
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.isolation import check_instance, check_isolation, is_isolated
@@ -47,7 +47,7 @@ async def settings_of(service: Service, *, waits: bool = True) -> Settings:
     if host is not None and host.settings.uplink.token and host.settings.uses_up and service.url is None:
         return host.settings  # An edge site forwards the tasks of all other services.
     env = with_urls(os.environ, bus=service.url, store=service.store)
-    config = None if host is None else host.config
+    config = find_program_config(service.internals.origin) if host is None else host.config
     settings = await discover(service, load(config, env, default_ok=True), waits=waits)
     if host is not None and settings.is_unconfigured:
         return host.settings
@@ -76,6 +76,18 @@ async def discover(service: Service, settings: Settings, *, waits: bool = True) 
     return settings
 
 
+def require_broker(service: Service, settings: Settings) -> None:
+    """Raise `BusUnavailable` if the settings that `discover` returned specify neither a broker nor `memory://`."""
+    if not settings.is_unconfigured:
+        return
+    title = service.internals.title
+    if is_isolated():
+        raise BusUnavailable(
+            f"a test is connecting {title} without a broker; use its testing() method, or set FOGACTORS_URL=memory://"
+        )
+    raise BusUnavailable(f"{title} cannot connect: {NO_BROKER}")
+
+
 async def probe_broker(service: Service, timeout_s: float) -> None:
     """Make one attempt to connect to a service's broker. Raises `BusUnavailable` and `AccessRefused`."""
     settings = await settings_of(service, waits=False)
@@ -86,14 +98,18 @@ async def probe_broker(service: Service, timeout_s: float) -> None:
 
 @asynccontextmanager
 async def open_link(service: Service) -> AsyncGenerator[DirectClient]:
-    """Connect a service. If no broker is configured, run an embedded broker and the workers in this process."""
+    """Connect a service. If its URL is `memory://`, run an embedded broker and the workers in this process.
+
+    Raises:
+        BusUnavailable: The broker is unreachable, or there is none.
+    """
     settings = await settings_of(service)
     host = current_host.get()
     is_hosted = host is not None and settings is host.settings
-    is_in_process = settings.bus.is_embedded and not is_hosted
-    if is_in_process and service.internals.missing_broker:
-        raise BusUnavailable(service.internals.missing_broker)
+    if not is_hosted:
+        require_broker(service, settings)
 
+    is_in_process = settings.bus.is_embedded and not is_hosted
     opener = _open_in_process if is_in_process else _open_clients
     async with opener(service, settings) as client:
         is_client_of_up = settings.uses_up and not is_hosted and not isinstance(client.submitter, SiteSubmitter)
@@ -213,7 +229,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
     # A client does not need these modules.
     from fogactors.roles.registry import WORK
     from fogactors.runtime.program import Program
-    from fogactors.service.in_process import Fallback, report_unfinished
+    from fogactors.service.in_process import report_unfinished
     from fogactors.service.worker import serve
 
     internals = service.internals
@@ -233,9 +249,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
 
         client.drain = drain
         client.only_node = Node(settings.node.name, settings.node.labels)
-        if settings.is_unconfigured and not is_isolated():
-            client.check = Fallback(service.name, internals.origin).check
-        _log.warning("%s runs in memory and is not durable; use `fogactors up` to keep its work", internals.title)
+        _log.warning("%s runs in memory and is not durable, because its URL is memory://", internals.title)
         with internals.connection.pinned():
             await worker.enter_async_context(serve(service, program, store=None))
             yield client

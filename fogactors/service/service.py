@@ -17,8 +17,8 @@ Clients and workers import the same service object::
             handle = await charge.submit("order-7", 1250)
             print(await handle.result(timeout=10))
 
-`fogactors worker shop.jobs:shop` runs the tasks. If a service has no broker configured and has never used
-`fogactors up`, it runs its tasks in memory, in the submitting process.
+`fogactors worker shop.jobs:shop` runs the tasks. With the URL `memory://`, a service runs its tasks in the submitting
+process instead.
 
 The `internals` module holds a service's state, `connection` decides when it connects, `link` opens its clients, and
 `worker` runs its handlers. Every task module imports this module, so slow imports are deferred until they are needed.
@@ -126,8 +126,8 @@ class Service:
             Clients and workers must use the same name.
         url: The broker URL, such as `amqp://user:password@host1,host2/%2Ffog`. Defaults to `FOGACTORS_BUS__URL`,
             `[bus] url` in `actors.toml` or `FOGACTORS_URL`, in that order. If none of them is set, the service connects
-            to its `fogactors up` instance. If it has never used one, it runs in memory in this process, and its tasks
-            are not durable. Pass `memory://` to always run in this process.
+            to its `fogactors up` instance. If it has none, connecting raises `BusUnavailable`. With `memory://`, the
+            service runs in this process, and its unfinished work is lost at exit.
         store: The URL of the store that holds results, flows, schedules and limits, such as
             `redis://user:password@host/0`. Defaults to `FOGACTORS_STORE__URL`, `[store] url` in `actors.toml` or
             `FOGACTORS_URL`, in that order. It does not need to be set for `fogactors up` or in-process mode, which
@@ -648,6 +648,7 @@ class Service:
             )
         schedules = self.schedules.declared()
         options = {"registry": self.internals.registry, **options}
+        options["settings"] = options.get("settings") or self.internals.load_settings()
         async with opened(self.internals.resources), fog(service=self.name, schedules=schedules, **options) as system:
             await self.internals.connection.acquire(open_test_link(self, system, options.get("unknown_for_s", 0.0)))
             try:

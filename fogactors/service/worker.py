@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,9 +18,11 @@ from fogactors.roles.singleton import run_singleton
 from fogactors.runtime.connect import open_session
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
+from fogactors.service.internals import internals_of
 from fogactors.store.singletons import JobClaim
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.process.target import services
 from fogactors.tasks.resources import Use, injected
 
 if TYPE_CHECKING:
@@ -67,8 +69,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     """
     internals = service.internals
     settings = program.settings
-    is_alone = program.context.executor(program.tier).runs_everything
-    labels = None if is_alone else (settings.node.name, *settings.node.labels)
+    labels = _labels_of(program)
     starter = DeferredStarter()
     async with AsyncExitStack() as stack:
         if internals.has_messaging or internals.actor_types:
@@ -99,10 +100,26 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await program.serve(service.name, internals.registry, service.schedules.declared(settings.schedules))
             await program.wait_ready(service.name)
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
-            await _start_jobs(service, program, labels, starter)
+            await _start_jobs(service, internals.background_jobs.values(), program, starter)
         async with starter.starting_deferred():
             yield
         await program.drain()  # Tasks drain first, because they may need the handlers, remote functions and actors.
+
+
+def _labels_of(program: Program) -> tuple[str, ...] | None:
+    """Return a worker's node name and labels, or `None` if it runs everything."""
+    if program.context.executor(program.tier).runs_everything:
+        return None
+    return (program.settings.node.name, *program.settings.node.labels)
+
+
+async def start_guest_jobs(program: Program, running: Collection[Service]) -> None:
+    """Start the guest jobs of the services that a worker has imported, other than those that it is running."""
+    if program.context.part.number > 1:
+        return
+    for internals in map(internals_of, list(services.values())):
+        if internals.service not in running:
+            await _start_jobs(internals.service, internals.guest_jobs.values(), program, DeferredStarter())
 
 
 async def _list_subscriptions(service: Service, program: Program) -> None:
@@ -153,10 +170,11 @@ async def serve_messages(
 
 
 async def _start_jobs(
-    service: Service, program: Program, labels: Collection[str] | None, starter: DeferredStarter
+    service: Service, jobs: Iterable[BackgroundJob], program: Program, starter: DeferredStarter
 ) -> None:
-    """Start the background jobs that match a worker's labels and node name, or every job if `labels` is `None`."""
-    for job in service.internals.background_jobs.values():
+    """Start those of a service's jobs that match the worker's labels and node name."""
+    labels = _labels_of(program)
+    for job in jobs:
         if labels is not None and job.on not in (None, *labels):
             continue
         claim = None

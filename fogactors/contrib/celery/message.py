@@ -115,9 +115,6 @@ def _service(name: str, connects_in_child: bool) -> Service:
     service = Service(name)
     service.internals.connects_in_child = connects_in_child
     service.internals.origin = Path()  # Discovery must use the application's project, not this module's.
-    service.internals.missing_broker = (
-        f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
-    )
     return service
 
 

@@ -4,11 +4,13 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -213,6 +215,7 @@ class DjangoSite(Facade[States]):
         super().__init__()
         install()
         self.service = Service(name, url=url, store=store)
+        self.service.internals.origin = _project_directory()
         self._states = self.service.resource(self._open_states)
         self._tasks: dict[str, TaskDef[..., Any]] = {}
 
@@ -256,6 +259,12 @@ def _priority_of(level: int) -> Priority:
     if level == 0:
         return "normal"
     return "high" if level > 0 else "low"
+
+
+def _project_directory() -> Path:
+    """Return the directory of the settings module, or the working directory if there is no such module."""
+    module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
+    return Path(getattr(module, "__file__", None) or "").parent
 
 
 def _as_json(name: str, value: Any) -> Any:

@@ -120,7 +120,8 @@ def _transaction(using: str) -> Generator[None]:
     """Open a transaction, except on SQLite, which fails instead of waiting if a transaction reads before it writes."""
     database = connections[using]
     with transaction.atomic(using) if database.features.has_select_for_update else nullcontext():
-        if database.vendor == "postgresql":  # At a stricter level, concurrent publishers abort each other.
+        # At a stricter level, publishers abort each other, and MySQL locks the gaps into which the application inserts.
+        if database.vendor in ("postgresql", "mysql"):
             with database.cursor() as cursor:
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         yield
@@ -137,6 +138,8 @@ class _Queries:
 
     def lease(self, lease: RowLease) -> list[LeasedRow]:
         available = self._rows.exclude(due__range=(lease.now, lease.horizon))
+        if lease.prefix:
+            available = available.filter(id__startswith=lease.prefix)
         first = available.select_for_update(skip_locked=True).order_by("due", "created")
         row_ids = list(first.values_list("id", flat=True)[: lease.limit])
         if not row_ids:
@@ -153,5 +156,5 @@ class _Queries:
     def postpone(self, row_id: str, due: float, error: str) -> None:
         self._rows.filter(id=row_id).update(due=due, error=error)
 
-    def count_stalled(self, attempts: int, created: float) -> int:
-        return self._rows.filter(Q(attempts__gte=attempts) | Q(created__lt=created)).count()
+    def count_stalled(self, attempts: int, now: float, age_s: float) -> int:
+        return self._rows.filter(Q(attempts__gte=attempts) | ~Q(created__range=(now - age_s, now + age_s))).count()

@@ -30,6 +30,7 @@ from fogactors.tasks.process.frames import (
     RelayedCall,
     RelayedError,
     ReserveFlow,
+    ReserveRow,
     SendMessage,
     ServiceOperation,
     SubmitTasks,
@@ -310,6 +311,11 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
             return await asyncio.gather(*(_submit(call, client) for call in operation.calls))
         case UploadPayloads():
             return await client.upload(operation.task_id, Raw(operation.references))
+        case ReserveRow():
+            from fogactors.service.outbox.table import new_row_id
+
+            await client.upload("", Raw(b""))  # This raises an error if the task may not use an outbox.
+            return new_row_id()
         case WaitForTask():
             return await client.wait(operation.task_id, operation.timeout_s)
         case FetchPayloads():

@@ -71,7 +71,6 @@ class DirectClient(Client):
         only_node: The node that runs every task, if the whole system runs in this process.
         hidden_arguments: The value of `[console] hide`.
         drain: A function that waits for the work running in this process, if it has workers.
-        check: A function that raises an error if the client must not accept new work.
     """
 
     service: str
@@ -84,7 +83,6 @@ class DirectClient(Client):
     only_node: Node | None = None
     hidden_arguments: tuple[str, ...] = ()
     drain: Callable[[], Awaitable[None]] | None = None
-    check: Callable[[], None] = lambda: None
     _events: messaging.EventBus | None = None
     _calls: messaging.RPCClient | None = None
     _opening: anyio.Lock = field(default_factory=anyio.Lock)

@@ -6,6 +6,9 @@ connection, so they see only committed rows, even if a savepoint was rolled back
 A publisher leases its rows instead of keeping them locked. A lock would keep a transaction open during a broker outage,
 which on SQLite blocks every writer. If a publisher crashes, its rows are published again under the same task IDs, and
 workers treat them like any other redelivery.
+
+A process whose broker is in memory publishes only the rows that it has saved itself. Other rows were committed for a
+durable broker, and would be lost when the process exits.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -25,7 +28,16 @@ from fogactors.errors import BusUnavailable, ConfigError, FogError, StoreError, 
 from fogactors.roles.background import OUTBOX_JOB
 from fogactors.service.background import CLEANUP_S, BackgroundJob
 from fogactors.service.client.direct import DirectClient
-from fogactors.service.outbox.table import LeasedRow, Queries, RowLease, RunQueries, SavedFlow, SavedTask, SavedWork
+from fogactors.service.outbox.table import (
+    LeasedRow,
+    Queries,
+    RowLease,
+    RunQueries,
+    SavedFlow,
+    SavedTask,
+    SavedWork,
+    own_prefix,
+)
 from fogactors.service.service import Service
 from fogactors.tasks.placement import check_label
 from fogactors.util.bridge import in_event_loop
@@ -46,6 +58,8 @@ STALLED_ATTEMPTS: Final = 3
 STALLED_S: Final = 300.0
 """The number of attempts, or the age in seconds, at which a row is reported as stalled."""
 SWEEPS_PER_CHECK: Final = 5
+GUEST_SWEEPS: Final = 2
+"""The age of a row, in sweep intervals, at which the workers of other services publish it."""
 
 _log: Final = logging.getLogger("fogactors.outbox")
 _decoder: Final = json.Decoder(SavedWork)
@@ -74,14 +88,11 @@ class OutboxPublisher:
         self._drains: dict[asyncio.AbstractEventLoop, asyncio.Task[Exception | None]] = {}
         self._woken: set[asyncio.AbstractEventLoop] = set()
         self._connecting: threading.Thread | None = None
+        self._has_read_table = False
 
         self._connection.before_close.append(self._finish)
-        jobs = service.internals.background_jobs
-        for role, function in (("sweeper", self._sweep), ("monitor", self._monitor)):
-            prefix = f"{OUTBOX_JOB}{role}-"
-            number = 1 + sum(name.startswith(prefix) for name in jobs)
-            job = BackgroundJob(f"{prefix}{number}", function, {}, on, CLEANUP_S, is_exclusive=False)
-            jobs[job.name] = job
+        _add_jobs(service.internals.background_jobs, on, sweeper=self._sweep, monitor=self._monitor)
+        _add_jobs(service.internals.guest_jobs, on, sweeper=self._sweep_as_guest, monitor=self._monitor_as_guest)
 
     # -- after a commit
 
@@ -117,23 +128,63 @@ class OutboxPublisher:
         try:
             while True:
                 await asyncio.sleep(self._connection.timings.outbox_sweep_s)
-                error = await asyncio.shield(self._start())
-                if error is not None:
-                    raise error
+                await self._sweep_once()
         finally:
             await self._finish()
 
     async def _monitor(self) -> None:
         while True:
             await asyncio.sleep(SWEEPS_PER_CHECK * self._connection.timings.outbox_sweep_s)
-            query = self._query(lambda table: table.count_stalled(STALLED_ATTEMPTS, unix_time() - STALLED_S))
-            counting = asyncio.create_task(query)
-            try:
-                stalled = await asyncio.shield(counting)
-            finally:
-                await _stop(counting)
-            if stalled:
+            if stalled := await self._count_stalled(STALLED_S):
                 raise FogError(f"the outbox cannot publish {stalled} of its rows; see the table's error column")
+
+    async def _sweep_once(self) -> None:
+        error = await asyncio.shield(self._start())
+        if error is not None:
+            raise error
+
+    async def _count_stalled(self, age_s: float) -> int:
+        query = self._query(lambda table: table.count_stalled(STALLED_ATTEMPTS, unix_time(), age_s))
+        counting = asyncio.create_task(query)
+        try:
+            return await asyncio.shield(counting)
+        finally:
+            await _stop(counting)
+
+    # -- background jobs in the workers of other services
+    #
+    # The service may have no worker that can reach this database, as at an edge site. However, a worker may also have
+    # imported the outbox only for the service's task definitions. It therefore leaves new rows to the service's
+    # workers, does not connect the service until it finds older rows, and ignores a table that it has never read.
+
+    async def _sweep_as_guest(self) -> None:
+        sweep_s = self._connection.timings.outbox_sweep_s
+        await self._wait_for_table()
+        try:
+            while True:
+                if await self._count_stalled(GUEST_SWEEPS * sweep_s):
+                    await self._sweep_once()
+                await asyncio.sleep(sweep_s)
+        finally:
+            await self._finish()
+
+    async def _monitor_as_guest(self) -> None:
+        await self._wait_for_table()
+        await self._monitor()
+
+    async def _wait_for_table(self) -> None:
+        """Wait until this process has read the table at least once."""
+        timings = self._connection.timings
+        delay_s = timings.outbox_sweep_s
+        while not self._has_read_table:
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, timings.outbox_lease_s)
+            try:
+                await self._count_stalled(STALLED_S)
+            except Exception as error:
+                _log.debug("cannot read the outbox of service %s: %s", self._service.name, brief(error_info(error)))
+            else:
+                self._has_read_table = True
 
     # -- draining
 
@@ -170,9 +221,10 @@ class OutboxPublisher:
     async def _publish_batch(self) -> bool:
         """Publish one batch of rows, and return whether to continue with another."""
         timings = self._connection.timings
-        now = await self._connection.run(_store_time, creates_work=True)
+        now = await self._connection.run(_store_time)
+        prefix = await self._connection.run(_row_prefix)
         until = now + timings.outbox_lease_s
-        lease = RowLease(random_hex(16), now, until, horizon=until + 2 * QUERY_S, limit=BATCH)
+        lease = RowLease(random_hex(16), now, until, horizon=until + 2 * QUERY_S, limit=BATCH, prefix=prefix)
         rows = await self._query(lambda table: table.lease(lease))
         if not rows:
             return False
@@ -209,6 +261,14 @@ class OutboxPublisher:
         _log.log(level, text, self._service.name, brief(error_info(error)))
 
 
+def _add_jobs(jobs: dict[str, BackgroundJob], on: str | None, **functions: Callable[[], Awaitable[None]]) -> None:
+    for role, function in functions.items():
+        prefix = f"{OUTBOX_JOB}{role}-"
+        number = 1 + sum(name.startswith(prefix) for name in jobs)
+        job = BackgroundJob(f"{prefix}{number}", function, {}, on, CLEANUP_S, is_exclusive=False)
+        jobs[job.name] = job
+
+
 async def _stop(task: asyncio.Task[object]) -> None:
     """Cancel a task unless it finishes soon. Some drivers leak a connection if they are cancelled while opening it."""
     try:
@@ -220,6 +280,11 @@ async def _stop(task: asyncio.Task[object]) -> None:
 async def _store_time(client: DirectClient) -> float:
     """Return the time on the clock that all publishers share."""
     return client.store.clock.now().timestamp()
+
+
+async def _row_prefix(client: DirectClient) -> str:
+    """Return the prefix of the rows that a client may publish."""
+    return own_prefix() if client.session.bus.is_in_process else ""
 
 
 async def _has_expired(work: SavedWork, client: DirectClient) -> bool:

@@ -8,9 +8,23 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import Struct
 
 from fogactors.features.flows.relayed import FlowOutline
+from fogactors.util.entropy import random_hex
+from fogactors.util.forks import Process, current_process
 from fogactors.wire.messages import TaskMessage
 
 TABLE_NAME: Final = "fogactors_outbox"
+
+_prefixes: Final[dict[Process, str]] = {}
+
+
+def new_row_id() -> str:
+    """Return a random primary key of 32 characters, which starts with `own_prefix()`."""
+    return own_prefix() + random_hex(10)
+
+
+def own_prefix() -> str:
+    """Return the prefix that identifies the rows of this process."""
+    return _prefixes.setdefault(current_process(), random_hex(6))  # This is atomic, unlike `functools.cache`.
 
 
 class SavedTask(Struct, frozen=True, tag="task"):
@@ -33,7 +47,7 @@ class RowLease(NamedTuple):
     """A request for the exclusive right to publish up to `limit` rows until the time `until`.
 
     A row is available unless its `due` is between `now` and `horizon`. No publisher postpones a row beyond the horizon,
-    so a later time shows that the clock has been set back.
+    so a later time shows that the clock has been set back. Only rows whose ID starts with `prefix` are leased.
     """
 
     token: str
@@ -41,6 +55,7 @@ class RowLease(NamedTuple):
     until: float
     horizon: float
     limit: int
+    prefix: str = ""
 
 
 class LeasedRow(NamedTuple):
@@ -66,8 +81,8 @@ class Queries(Protocol):
         """Record why a row was not published, and when to retry it."""
         ...
 
-    def count_stalled(self, attempts: int, created: float) -> int:
-        """Count the rows that have had at least `attempts` attempts, or are older than `created`."""
+    def count_stalled(self, attempts: int, now: float, age_s: float) -> int:
+        """Count the rows that have had at least `attempts` attempts, or were not created within `age_s` of `now`."""
         ...
 
 

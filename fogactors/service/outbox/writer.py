@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
@@ -21,14 +20,13 @@ from fogactors.features.flows.handle import FlowHandle
 from fogactors.features.flows.model import FlowHead
 from fogactors.features.flows.relayed import FlowOutline
 from fogactors.features.flows.returned import draft_nodes
-from fogactors.runtime.config.settings import load
 from fogactors.runtime.connect import routes_of, tiers_of
 from fogactors.service.blocking.handle import BlockingHandle
 from fogactors.service.client.base import Client
 from fogactors.service.client.child import route_in_worker
 from fogactors.service.client.offload import offload_rejection
 from fogactors.service.connection import remote_hosts
-from fogactors.service.outbox.table import SavedFlow, SavedTask, SavedWork
+from fogactors.service.outbox.table import SavedFlow, SavedTask, SavedWork, new_row_id
 from fogactors.service.service import Service
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import check_key
@@ -36,14 +34,14 @@ from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, s
 from fogactors.tasks.interception import sending
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.process.channel import channel
-from fogactors.tasks.process.frames import UploadPayloads
+from fogactors.tasks.process.frames import ReserveRow
 from fogactors.tasks.slot import offloadable_task
 from fogactors.tasks.task import TaskCall, call_advice
 from fogactors.tasks.times import check_deadline
 from fogactors.util.clock import unix_time, utc_now
-from fogactors.util.entropy import random_hex
 from fogactors.util.forks import Process, current_process
 from fogactors.util.tracing import correlation_id
+from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW, TaskIds
 from fogactors.wire.messages import TaskMessage
@@ -98,25 +96,26 @@ class OutboxWriter:
 
     def _drafting[R](self, work: TaskCall[R] | Flow[R]) -> AbstractContextManager[_Draft[R]]:
         """Return a context manager that validates work, and runs its submit hooks around the block."""
-        self._check_context()
+        row_id = self._reserve_row()
         if isinstance(work, Flow):
-            return self._drafting_flow(work)
+            return self._drafting_flow(row_id, work)
         if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(f"an outbox takes a call or a flow, not {work!r:.80}; {call_advice(work)}")
         if work.task.returns_flow:
-            return self._drafting_flow(chain(work))
-        return self._drafting_task(work)
+            return self._drafting_flow(row_id, chain(work))
+        return self._drafting_task(row_id, work)
 
-    def _check_context(self) -> None:
-        """Reject every run of an offloadable task, because a row that it saves at the center would stay there."""
+    def _reserve_row(self) -> str:
+        """Return the ID of a new row. Reject offloadable tasks, whose rows would stay at the center."""
         held = offloadable_task()
         if held is not None:
             raise offload_rejection(held.task, "use an outbox")
-        if self._internals.is_relayed:  # Only the worker has the task's options, so let it check an empty upload.
-            channel.request(UploadPayloads("", b""), self._service.name)
+        if self._internals.is_relayed:  # Only the worker has the task's options, and the row counts as the worker's.
+            return from_json(channel.request(ReserveRow(), self._service.name), str)
+        return new_row_id()
 
     @contextmanager
-    def _drafting_task[R](self, call: TaskCall[R]) -> Generator[_Draft[R]]:
+    def _drafting_task[R](self, row_id: str, call: TaskCall[R]) -> Generator[_Draft[R]]:
         self._internals.check_owner(call.task)
         options = call.task.settings
         task = correlate(message_of(call, _new_id, created=utc_now(), not_before=options.not_before))
@@ -129,10 +128,10 @@ class OutboxWriter:
 
         with sending(task, queue):
             handle = Handle(task.id, call.task, self._internals, name=task.name)
-            yield self._draft(handle, SavedTask(task), {task.id: task.args})
+            yield self._draft(row_id, handle, SavedTask(task), {task.id: task.args})
 
     @contextmanager
-    def _drafting_flow[R](self, flow: Flow[R]) -> Generator[_Draft[R]]:
+    def _drafting_flow[R](self, row_id: str, flow: Flow[R]) -> Generator[_Draft[R]]:
         if flow.first is None:
             yield _Draft(empty_handle(flow), None, {})
             return
@@ -150,11 +149,11 @@ class OutboxWriter:
         with sending(whole, flow.name, is_flow=True):
             outline = FlowOutline(flow_id, flow.name, nodes, whole.headers, whole.traceparent)
             handle: Handle[R] = FlowHandle(flow_id, self._internals, name=flow.name, returns=plan.returns)
-            yield self._draft(handle, SavedFlow(outline, correlation_id()), steps)
+            yield self._draft(row_id, handle, SavedFlow(outline, correlation_id()), steps)
 
-    def _draft[R](self, handle: Handle[R], work: SavedWork, arguments: dict[str, Raw]) -> _Draft[R]:
+    def _draft[R](self, row_id: str, handle: Handle[R], work: SavedWork, arguments: dict[str, Raw]) -> _Draft[R]:
         row = {
-            "id": random_hex(16),  # An application may submit several tasks with the same custom ID.
+            "id": row_id,  # An application may submit several tasks with the same custom ID.
             "service": self._service.name,
             "task_id": handle.id,
             "body": json.encode(work),
@@ -179,7 +178,7 @@ class OutboxWriter:
     @cached_property
     def _router(self) -> TaskRouter:
         # `Service.settings` is not suitable, because it waits for `fogactors up` to start.
-        settings = remote_hosts[0].settings if remote_hosts else load(None, os.environ, default_ok=True)
+        settings = remote_hosts[0].settings if remote_hosts else self._internals.load_settings()
         return TaskRouter(tiers_of(settings), routes_of(settings, self._service.name), settings.bus.max_time_limit_s)
 
 

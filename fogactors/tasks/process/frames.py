@@ -236,6 +236,10 @@ class UploadPayloads(Struct, frozen=True, array_like=True, tag="upload"):
     references: bytes
 
 
+class ReserveRow(Struct, frozen=True, array_like=True, tag="reserve row"):
+    """The operation that returns an ID for a row of a database outbox, if the task may save one."""
+
+
 class ReserveFlow(Struct, frozen=True, array_like=True, tag="reserve flow"):
     """The operation that returns an ID for a flow."""
 
@@ -257,6 +261,7 @@ ServiceOperation = (
     | WaitForTask
     | FetchPayloads
     | UploadPayloads
+    | ReserveRow
     | ReserveFlow
     | ReadFlowResults
 )
