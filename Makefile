@@ -82,7 +82,7 @@ demo-cluster: ## Run the same job on three RabbitMQ nodes, and kill the master (
 	@$(PY) -m tests.cli.demo.cluster $(ARGS)
 
 shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or on RabbitMQ
-	@cd examples/shop && ../../$(PY) shop.py
+	@cd examples/shop && FOGACTORS_URL=$${FOGACTORS_URL:-memory://} ../../$(PY) shop.py
 
 kitt: $(RUNTIME) ## Run the example in examples/kitt, on the embedded broker or on RabbitMQ
 	@$(PY) -m examples.kitt

@@ -70,6 +70,7 @@ BLOCKS = [block for page in PAGES for block in blocks(page)]
 
 def run(command: list[str], folder: Path) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "COLUMNS": "100", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    environment["FOGACTORS_URL"] = "memory://"  # The examples assume that `fogactors up` is running.
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=60, check=False)
 
 

@@ -24,6 +24,7 @@ from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.runtime.observe.trees import class_name, tree_live, tree_spec
 from fogactors.runtime.program import role_context
 from fogactors.service.loading import unrunnable
+from fogactors.service.unimported import unimported
 from fogactors.util.patching import check_worker_is_unpatched
 from fogactors.util.text import printable
 
@@ -52,7 +53,10 @@ def check(
     locate_project([*(services or ()), *(imports or ())])
     settings = load_settings(imports)
     findings = find(settings)
-    findings += unrunnable(settings, tiers_of(settings), [find_service(target) for target in services or ()])
+    loaded = {target: find_service(target) for target in services or ()}
+    findings += unrunnable(settings, tiers_of(settings), loaded.values())
+    for target, service in loaded.items():
+        findings += unimported(service, target.partition(":")[0])
     if celery:
         findings += check_celery(celery, beat, settings)
     elif beat is not None:

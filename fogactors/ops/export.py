@@ -1,7 +1,7 @@
 """Copy the data of an embedded store to Redis, for `fogactors migrate`.
 
 Workers may already be using the target store, so its existing values take precedence. Copying requires only the
-`task-worker` and `task-submitter` roles.
+`task-worker` and `task-submitter` roles, and also `operator` if a queue is paused.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from msgspec import json
 from msgspec.structs import replace
 
 from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.errors import StoreRejected
 from fogactors.features.actors.export import ActorSource
 from fogactors.features.actors.store import PREFIX, ActorStore, Batch
+from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.features.schedules.store import Schedule, ScheduleStore
 from fogactors.store.client import Store
-from fogactors.store.groups import PLACEMENTS
+from fogactors.store.groups import PAUSED_QUEUES, PLACEMENTS
 from fogactors.store.holds import holder_key
 from fogactors.store.idempotency import SHARD_PREFIX
 from fogactors.store.results import CANCELLED
@@ -46,6 +48,7 @@ def copy_plan(
     copier = _Copier(source, target, conflicts)
     read = source.execute
     return {
+        "paused queues": (copier.copy_pause, read("SMEMBERS", PAUSED_QUEUES)),
         "tasks that hold results": (copier.copy_holds, read("KEYS", holder_key("*"))),
         "results": (copier.copy_result, read("KEYS", "fog:result:*")),
         "cancellations": (
@@ -127,7 +130,16 @@ class _Copier:
         """Copy a schedule with `swap`, because the schedule and its two indexes must change together."""
         if body := self._read("HGET", key, "body"):
             schedule = replace(decode(body, Schedule), clock_offset=0.0)
-            await ScheduleStore(self._target).swap(schedule.id, "", schedule)
+            is_new = await ScheduleStore(self._target).swap(schedule.id, "", schedule)
+            if schedule.is_paused and not is_new:  # A new worker has already declared the schedule.
+                await ScheduleClient(self._target).pause(schedule.id)
+
+    async def copy_pause(self, queue: bytes) -> None:
+        try:
+            await self._target.join(PAUSED_QUEUES, queue.decode())
+        except StoreRejected as error:
+            text = f"cannot pause {queue.decode()} in the new store; use a Redis user that has the operator role"
+            raise StoreRejected(f"{text}, or run `fogactors resume` first: {error}") from error
 
     async def copy_set(self, key: bytes) -> None:
         await self._write("SADD", key, *self._read("SMEMBERS", key))

@@ -18,11 +18,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.bus.base import Message
+from fogactors.bus.commands import CommandClient
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import local_store
-from fogactors.errors import FogError, QueueFull, TopologyMismatch
+from fogactors.errors import ConfigError, FogError, QueueFull, TopologyMismatch
 from fogactors.features.limits.claims import claim_waiting
 from fogactors.features.limits.store import BATCH, LimitStore
 from fogactors.features.messaging.rpc_server import RPCServer
@@ -30,7 +31,7 @@ from fogactors.features.messaging.session import Session
 from fogactors.ops.export import copy_plan
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.topology import topology_of
-from fogactors.store import Store
+from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.payloads.index import STATE
 from fogactors.util.clock import loop_time
@@ -118,6 +119,7 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
         The numbers of moved and remaining items.
 
     Raises:
+        ConfigError: A queue is paused, and there is no new store to record that.
         TopologyMismatch: The target broker lacks part of the topology.
         BusError, StoreError: The target broker or store rejected a request or is unavailable.
         FogError: A flow is still running. Flows cannot be copied, because workers would modify them during the copy.
@@ -127,6 +129,12 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
         raise FogError(
             f"cannot migrate while flows are running (found {len(flows)}, including {flows[0].decode()}); "
             "wait for `fogactors up` to finish them, or cancel them"
+        )
+    paused = sorted(queue.decode() for queue in store.execute("SMEMBERS", PAUSED_QUEUES))
+    if paused and step.store is None:
+        raise ConfigError(
+            f"cannot migrate without --store while queues are paused ({', '.join(paused)}), because their tasks would "
+            "start; add --store, or run `fogactors resume` first"
         )
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
@@ -138,6 +146,8 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
                 copied = MigrationProgress(counts={})
                 if step.store is not None:
                     copied = await _copy_store(store, step.store)
+                if paused:
+                    await _announce_pauses(step.to)
                 return replace(copied, payload_bytes=int(store.execute("HGET", STATE, "disk") or 0))
             case "queues":
                 limited = await _move_limited_tasks(local_store(store), target, deadline)
@@ -163,6 +173,12 @@ async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) ->
     exchanges = tuple(exchange for exchange in declared.exchanges if not exchange.name.startswith("amq."))
     bindings = tuple(binding for binding in declared.bindings if binding.to_exchange or binding.queue in names)
     await target.declare(Topology(exchanges, queues, bindings))
+
+
+async def _announce_pauses(url: str) -> None:
+    """Make any workers on the new broker read the pauses, and wait for them to do so before their queues are moved."""
+    async with Session.open(url, "fogactors migrate") as session:
+        await CommandClient(session.bus).ask("refresh")
 
 
 def _is_moved(queue: str) -> bool:

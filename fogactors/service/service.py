@@ -248,7 +248,7 @@ class Service:
             missed: What to do with runs that were not submitted within a minute of their scheduled time: submit only
                 the latest (`once`, the default), submit all of them (`all`), or submit none (`skip`).
             missed_within_s: With `missed="once"`, the maximum number of seconds that the run may be late. Defaults to
-                one day.
+                one year, so even a yearly schedule runs after an outage.
             missed_max: With `missed="all"`, the maximum number of missed runs to submit. The most recent ones are
                 chosen. Defaults to 100.
 

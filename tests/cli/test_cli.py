@@ -90,16 +90,24 @@ def fog(here, capsys, monkeypatch, request):
     return run
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_submit_prints_the_result(fog, here):
     assert fog("submit", f"{here}.add", "a=1", "b=2", "-i", here) == (0, "3\n", "")
 
 
+def test_submit_without_a_broker_is_rejected(fog, here):
+    code, _, err = fog("submit", f"{here}.add", "a=1", "-i", here)
+    assert (code, err) == (2, Mentions("fogactors up", "[bus] url", "FOGACTORS_URL=memory://"))
+
+
+@pytest.mark.usefixtures("in_memory")
 def test_submit_can_print_the_result_as_json(fog, here):
     code, out, _ = fog("submit", f"{here}.add", "--args", '{"a": 40}', "-i", here, "--json", "--priority", "high")
     result = json.loads(out)
     assert (code, result["state"], result["value"], result["attempts"]) == (0, "succeeded", 41, 1)
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_output_is_utf8_in_any_locale(fog, here, tmp_path, monkeypatch):
     (tmp_path / f"{here}_text.py").write_text("import fogactors\n@fogactors.task\ndef text(): return chr(0x65E5)")
     with monkeypatch.context() as patch:
@@ -120,11 +128,13 @@ async def double(a: int) -> int:
 """
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_submit_finds_a_service_task_in_an_imported_module(fog, here, tmp_path):
     (tmp_path / f"{here}_shop.py").write_text(SERVICE)
     assert fog("submit", "double", "a=2", "-i", f"{here}_shop")[:2] == (0, "4\n")
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_unknown_task_error_lists_the_imported_tasks(fog, here, tmp_path):
     (tmp_path / f"{here}_shop.py").write_text(SERVICE)
     code, _, err = fog("submit", "xyz", "--service", f"{here}_shop:shop")
@@ -132,6 +142,7 @@ def test_unknown_task_error_lists_the_imported_tasks(fog, here, tmp_path):
     assert "--import" not in err
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_failed_task_exits_1_with_error_type_and_message(fog, here):
     code, _, err = fog("submit", f"{here}.fails", "-i", here)
     assert code == 1
@@ -193,6 +204,7 @@ def test_task_that_kills_its_worker_fails_permanently(fog, here):
         (["nonsense"], "No such command 'nonsense'"),
     ],
 )
+@pytest.mark.usefixtures("in_memory")
 def test_invalid_input_prints_one_line_and_exits_2(fog, here, words, says):
     code, out, err = fog(*(word.format(m=here) for word in words))
     assert (code, out, len(err.splitlines())) == (2, "", 1), err
@@ -360,3 +372,12 @@ def test_hung_thread_does_not_block_exit(here, tmp_path, monkeypatch):
     finally:
         process.kill()
         process.communicate()
+
+
+def test_command_finds_the_configuration_next_to_the_service(fog, here, tmp_path):
+    package = tmp_path / f"{here}_app"
+    package.mkdir()
+    (package / "jobs.py").write_text(SERVICE)
+    (package / "actors.toml").write_text("[log]\nlevel = 'loud'")
+    code, _, err = fog("check", f"{package.name}.jobs:shop")
+    assert (code, err) == (2, Mentions(package / "actors.toml", "loud"))

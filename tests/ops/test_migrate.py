@@ -17,6 +17,7 @@ import aio_pika
 import anyio
 import pytest
 from msgspec import Raw
+from msgspec.structs import replace
 from pamqp import commands
 
 from fogactors.bus import Message
@@ -27,13 +28,14 @@ from fogactors.embedded.broker.server.messages import read_message
 from fogactors.embedded.journal import Journal
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.registry import local_store
-from fogactors.errors import BusUnavailable, FogError
+from fogactors.errors import BusUnavailable, ConfigError, FogError
 from fogactors.features.flows.model import END, FlowHead, FlowNode
 from fogactors.features.flows.store import FlowStore
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
 from fogactors.runtime.config.settings import Settings
+from fogactors.store import PAUSED_QUEUES
 from fogactors.wire import fog_topology
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
@@ -279,6 +281,32 @@ async def test_schedules_are_copied_and_not_rewound_on_rerun(services):
         assert await ScheduleStore(new).swap(old.id, "old", stored(old.id, "later"))
         await up.move("store")
         assert await ScheduleStore(new).get(old.id) == stored(old.id, "later")
+
+
+async def test_paused_queue_stays_paused(services):
+    queue = f"work.s{uuid4().hex}.light"
+    async with running(services) as up, open_store(services) as new:
+        await up.store_client.join(PAUSED_QUEUES, queue)
+        await up.move("store")
+        paused = await new.members(PAUSED_QUEUES)
+        await new.leave(PAUSED_QUEUES, queue)
+    assert queue in paused
+
+
+async def test_paused_queue_is_not_moved_without_the_store(services):
+    async with running(services) as up:
+        await up.store_client.join(PAUSED_QUEUES, QUEUE)
+        with raises(ConfigError, QUEUE, "--store"):
+            await run_step(Settings(), up.broker, up.store, MigrationStep(part="queues", to=services.amqp_url))
+
+
+async def test_schedule_that_a_new_worker_declared_is_paused(services):
+    schedule_id = f"s{uuid4().hex}/report"
+    async with running(services) as up, open_store(services) as new:
+        await ScheduleStore(up.store_client).swap(schedule_id, "", replace(stored(schedule_id, "old"), is_paused=True))
+        await ScheduleStore(new).swap(schedule_id, "", stored(schedule_id, "new"))
+        await up.move("store")
+        assert (await ScheduleStore(new).get(schedule_id)).is_paused
 
 
 # -- the command

@@ -137,10 +137,48 @@ def test_explicit_memory_url_skips_discovery(home: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.asyncio
-async def test_in_memory_client_raises_on_publish_once_local_instance_starts(home: Path):
-    async with service_in(home / "shop") as shop:
-        with instance(home / "shop", "shop"), raises(ConfigError, "shop", "fogactors up"):
-            await shop.publish("order.paid")
+@pytest.mark.parametrize(
+    "config", ["", '[bus]\nurl = "memory://"\n[store]\nurl = "memory://"'], ids=["empty", "sample"]
+)
+async def test_client_without_a_broker_names_the_choices(home: Path, config: str):
+    (home / "shop/actors.toml").write_text(config)
+    with raises(BusUnavailable, "start `fogactors up`", "[bus] url", "FOGACTORS_URL=memory://"):
+        async with service_in(home / "shop"):
+            pass
+
+
+def configure(directory: Path) -> str:
+    """Write an actors.toml, and return its URL."""
+    url = f"amqp://{directory.name}.invalid"
+    (directory / "actors.toml").write_text(f'[bus]\nurl = "{url}"\n[store]\nurl = "{url}"')
+    return url
+
+
+def test_client_finds_the_configuration_of_its_project(home: Path):
+    url = configure(home / "shop")
+    with chdir(home / "blog"):
+        assert client_url(home / "shop/src") == url
+
+
+def test_installed_client_finds_the_configuration_of_its_script(home: Path, monkeypatch: pytest.MonkeyPatch):
+    url = configure(home / "shop")
+    monkeypatch.syspath_prepend(home / "shop/src")
+    with chdir(home / "blog"):
+        assert client_url(home / "blog") == url
+
+
+def test_configuration_in_the_working_directory_takes_precedence(home: Path):
+    configure(home / "blog")
+    url = configure(home / "shop")
+    assert client_url(home / "blog") == url
+
+
+@pytest.mark.parametrize("marker", [".git", ".fogactors"])
+def test_configuration_outside_the_project_is_ignored(home: Path, marker: str):
+    configure(home / "shop")
+    (home / "shop/src" / marker).mkdir()
+    with chdir(home / "blog"):
+        assert client_url(home / "shop/src") == "memory://"
 
 
 def test_projects_with_same_service_name_stay_separate(home: Path):
@@ -219,7 +257,7 @@ def test_changing_the_data_directory_warns_about_queued_tasks(home: Path):
 
 
 @pytest.mark.parametrize(("directory", "service"), [("shop", ""), ("blog", "shop")])
-def test_client_uses_in_memory_broker_after_its_instance_is_forgotten(home: Path, directory: str, service: str):
+def test_client_has_no_broker_after_its_instance_is_forgotten(home: Path, directory: str, service: str):
     stopped_instance(home / "shop", "shop")
     with chdir(home / directory):
         discovery.forget(service)

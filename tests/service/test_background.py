@@ -23,7 +23,7 @@ from fogactors.testing import eventually
 from tests.ops.test_problems import told
 from tests.support.errors import Mentions
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("in_memory")]
 
 WAIT_S = 30
 

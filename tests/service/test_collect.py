@@ -102,6 +102,7 @@ async def test_slow_loop_body_does_not_make_a_finished_task_time_out():
         assert [handle async for handle in iterator] == [second]
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_blocking_as_completed_stops_waiting_when_the_loop_is_left():
     async def count_waits(_) -> int:
         return sum(task.get_coro().__qualname__.startswith("completed.") for task in asyncio.all_tasks())
@@ -126,6 +127,7 @@ def test_loop_over_blocking_handles_reads_results_in_batches(reads):
     assert reads == [1, 2, 4, 8, 16, 32, 64, 64, 9]
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_results_of_discarded_handles_are_not_read(reads):
     with shop.blocking as service:
         handles = [service.submit(double, number) for number in range(6)]
@@ -153,6 +155,7 @@ async def test_idle_submitter_unsubscribes_and_resubscribes_for_a_waiter():
         assert await handle.result(10) == (0, 0)
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_blocking_results_accepts_ids_and_rejects_other_values():
     with shop.blocking as service:
         handle = service.submit(double, 1)

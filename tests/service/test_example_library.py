@@ -221,7 +221,7 @@ async def test_site_survives_database_restart_deploy_and_rollback(
 
 
 async def test_site_runs_without_any_servers(django_python: Path, tmp_path: Path):
-    with release(django_python, tmp_path / "development", {}) as project:
+    with release(django_python, tmp_path / "development", {}, FOGACTORS_URL="memory://") as project:
         await project.run("manage.py", "migrate")
         assert (await project.run("manage.py", "shell", "-v0", "-c", UPLOAD_IN_PROCESS)).split() == ["ready", "3"]
 

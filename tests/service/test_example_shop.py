@@ -44,6 +44,7 @@ def test_example_uses_at_most_12_lines_of_fogactors_code():
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("in_memory")
 def test_example_runs_in_one_process():
     printed = run_shop()
     assert [line for line in printed if not line.startswith("mail")] == PRINTED

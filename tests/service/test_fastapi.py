@@ -64,6 +64,7 @@ async def show(bread: str) -> tuple[str, float | None, str]:
     return status.state, status.progress, status.note
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_request_submits_task_and_returns_result():
     with TestClient(app) as client:
         answer = client.post("/orders", json={"name": "order-7", "cents": 1250})
@@ -71,6 +72,7 @@ def test_request_submits_task_and_returns_result():
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("in_memory")
 async def test_later_requests_can_query_task_status():
     baked.clear()
     with TestClient(app) as client:
@@ -81,6 +83,7 @@ async def test_later_requests_can_query_task_status():
 
 
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("in_memory")
 async def test_fastapi_background_task_submits_after_response():
     baked.set()
     loaves.clear()

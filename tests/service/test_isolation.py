@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from fogactors import Service
-from fogactors.errors import ConfigError, QueueFull
+from fogactors.errors import BusUnavailable, ConfigError, QueueFull
 from fogactors.runtime.discovery import register
 from fogactors.runtime.instance import Instance, publishing
 from fogactors.service import link
@@ -37,8 +37,9 @@ def configure(text: str) -> None:
 
 async def test_test_does_not_look_for_a_running_instance(monkeypatch):
     monkeypatch.setattr(link, "find", lambda *_: pytest.fail("the test looked for `fogactors up`"))
-    async with shop:
-        assert await (await render.submit()).result(5) == "x"
+    with raises(BusUnavailable, "testing()"):
+        async with shop:
+            pass
 
 
 @pytest.mark.parametrize("is_test", [False, True])

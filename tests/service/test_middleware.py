@@ -309,6 +309,7 @@ async def test_headers_reach_handlers_of_task_queue_and_event_bus(install):
     assert ran == ["ada"] * 2
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_headers_reach_tasks_of_submit_each(install):
     install(Tenants())
     with shop.blocking, as_tenant("ada"):
@@ -349,6 +350,7 @@ async def test_invalid_headers_are_rejected_at_submit(install, headers):
 # -- submitting
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_submit_hook_of_blocking_api_runs_in_the_calling_thread(install):
     threads: list[tuple[str, int, int]] = []
 
@@ -407,6 +409,7 @@ async def test_submit_hook_of_a_schedule_runs_outside_the_event_loop(install):
     assert threads[0] == threads[1] != threading.get_ident()
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_ctrl_c_in_submit_hook_leaves_the_blocking_api_usable(install):
     def interrupt(outgoing):
         if outgoing.args:

@@ -19,7 +19,7 @@ from fogactors.testing import eventually
 from fogactors.util.timings import Timings
 from tests.support.errors import Mentions, raises
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("in_memory")]
 
 shop = Service("shop")
 seen: list[str] = []
@@ -279,7 +279,7 @@ async def test_event_awaiting_retry_is_reported_at_exit(caplog: pytest.LogCaptur
 async def test_in_memory_service_logs_one_durability_warning(caplog: pytest.LogCaptureFixture):
     async with shop:
         await (await shout.submit("fog")).result(timeout=10)
-    assert caplog.messages == [Mentions("shop", "fogactors up")]
+    assert caplog.messages == [Mentions("shop", "memory://")]
 
 
 async def test_copying_or_pickling_a_handle_produces_its_task_id():

@@ -31,7 +31,7 @@ from fogactors.tasks.resources import opened
 from fogactors.testing import eventually
 from tests.support.errors import Mentions, raises
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("in_memory")]
 
 shop = Service("shop")
 heard: list[tuple[str, object]] = []

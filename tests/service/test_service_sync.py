@@ -26,6 +26,7 @@ def fail() -> None:
     raise ConnectionError("not yet")
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_synchronous_programs_use_blocking_facade():
     with shop.blocking as service:
         handle = service.submit(shout, "fog")

@@ -37,6 +37,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("shared_services", ["rabbitmq", up], indirect=True, scope="module")
 
 
+@pytest.fixture
+def in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the services that have no other URL in the process that connects them."""
+    monkeypatch.setenv("FOGACTORS_URL", "memory://")
+
+
 @pytest.fixture(scope="session")
 def shared_services(request: pytest.FixtureRequest) -> Services:
     """Return the services specified in the environment, for example by `python -m tests.services run -- pytest`."""

@@ -75,6 +75,7 @@ def test_unused_failure_does_not_hide_an_error():
         raise KeyError
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_connected_service_is_rejected_with_advice():
     with shop.blocking, raises(UsageError, "disconnect()"), shop.testing():
         pass

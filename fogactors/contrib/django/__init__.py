@@ -13,7 +13,7 @@ This package requires Django 6.1 or later. The tasks framework also requires thi
     }
 
 To run the tasks of `TASKS["default"]`, set `DJANGO_SETTINGS_MODULE` and run
-`fogactors worker fogactors.contrib.django:default`. If no broker is configured, each task runs in the process that
+`fogactors worker fogactors.contrib.django:default`. With `FOGACTORS_URL=memory://`, each task runs in the process that
 enqueued it.
 """
 # pyright: basic, reportMissingImports=false

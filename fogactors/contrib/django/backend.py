@@ -318,7 +318,7 @@ _site: Final = cache(DjangoSite)
 
 
 class FogactorsBackend(BaseTaskBackend):
-    """A Django task backend that runs tasks on fogactors workers, or in this process if there is no broker.
+    """A Django task backend that runs tasks on fogactors workers, or in this process if the URL is `memory://`.
 
     A positive task priority maps to `high`, a negative priority to `low`, and 0 to `normal`. A task's `queue_name`
     selects the resource tier that runs it, and `default` selects the smallest tier.

@@ -107,6 +107,7 @@ class MqttConnection:
 
     Attributes:
         has_session: Whether the broker has resumed an existing session.
+        session_expiry_s: How long the broker keeps the session after a disconnection. It may enforce a limit.
     """
 
     def __init__(
@@ -118,6 +119,7 @@ class MqttConnection:
         on_subscribed: Callable[[str, str | None], None],
     ) -> None:
         self.has_session = False
+        self.session_expiry_s = NEVER_EXPIRES
         self._address = address
         self._max_in_flight = max_in_flight
         self._on_message = on_message
@@ -298,6 +300,7 @@ class MqttConnection:
         if reason.is_failure:
             self._fail(f"the broker rejected the login: {reason}")
         self.has_session = flags.session_present
+        self.session_expiry_s = getattr(properties, "SessionExpiryInterval", NEVER_EXPIRES)
         self._has_identifiers = bool(getattr(properties, "SubscriptionIdentifierAvailable", True))
         self._is_answered.set()
 

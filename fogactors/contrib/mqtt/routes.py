@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 from fogactors import ConfigError
@@ -47,3 +48,21 @@ class MqttRoute:
         if self.batch is None:
             return values[0]
         return values
+
+
+def routes_for(topic: str, routes: Iterable[MqttRoute]) -> list[MqttRoute]:
+    """Return the routes that match a topic, except for those that would repeat the delivery of an earlier route."""
+    selected: list[MqttRoute] = []
+    for route in routes:
+        if route.pattern.matches(topic) and not any(_is_same_delivery(topic, route, earlier) for earlier in selected):
+            selected.append(route)
+    return selected
+
+
+def _is_same_delivery(topic: str, first: MqttRoute, second: MqttRoute) -> bool:
+    """Return whether two routes send a topic to the same receiver, and agree on the named levels that they share."""
+    first_segments = first.pattern.segments(topic)
+    second_segments = second.pattern.segments(topic)
+    if first.target.identity(first_segments) != second.target.identity(second_segments):
+        return False
+    return first_segments | second_segments == second_segments | first_segments

@@ -12,7 +12,7 @@ from fogactors import ConfigError, Service
 from fogactors.contrib.mqtt.address import FilePath, MqttAddress, MqttTlsFiles
 from fogactors.contrib.mqtt.connection import InboundMessage
 from fogactors.contrib.mqtt.intake import MqttIntake
-from fogactors.contrib.mqtt.routes import MqttRoute
+from fogactors.contrib.mqtt.routes import MqttRoute, routes_for
 from fogactors.contrib.mqtt.subscriber import MqttSubscriber
 from fogactors.contrib.mqtt.targets import ActorTarget, EventTarget, RouteTarget, TaskTarget
 from fogactors.contrib.mqtt.topics import TopicPattern
@@ -103,7 +103,8 @@ class MqttSource:
         """Send the messages that match a topic pattern to a task, a method of a durable actor, or an event.
 
         The target must have exactly one required parameter that the pattern does not supply. It receives the payload,
-        decoded according to its annotation. A message that cannot be decoded becomes a dead letter.
+        decoded according to its annotation. A message that cannot be decoded becomes a dead letter. A message that
+        matches several routes to the same target is delivered once, by the first of them.
 
         Args:
             pattern: An MQTT topic filter. `+` matches one level, and a final `#` matches any number of levels. `{name}`
@@ -142,7 +143,7 @@ class MqttSource:
             ConfigError: No route matches the topic.
             TimeoutError: The work could not be sent within 30 seconds.
         """
-        routes = [route for route in self._routes if route.pattern.matches(topic)]
+        routes = routes_for(topic, self._routes)
         if not routes:
             raise ConfigError(f"no MQTT route matches the topic {topic!r}")
         if isinstance(payload, str):

@@ -13,9 +13,9 @@ import anyio
 
 from fogactors import Service, report_job_problem
 from fogactors.contrib.mqtt.address import MqttAddress
-from fogactors.contrib.mqtt.connection import InboundMessage, MqttConnection
+from fogactors.contrib.mqtt.connection import NEVER_EXPIRES, InboundMessage, MqttConnection
 from fogactors.contrib.mqtt.intake import MqttIntake
-from fogactors.contrib.mqtt.routes import MqttRoute
+from fogactors.contrib.mqtt.routes import MqttRoute, routes_for
 from fogactors.contrib.mqtt.topics import covering_filters
 from fogactors.core import Backoff
 from fogactors.util.clock import loop_time
@@ -89,6 +89,10 @@ class MqttSubscriber:
         if self._has_connected and not self._connection.has_session:
             text = "the MQTT broker %s has lost the session of %s, including any queued messages; enable persistence"
             _log.warning(text, self._address, self._client_id)
+        expiry_s = self._connection.session_expiry_s
+        if not self._has_connected and expiry_s != NEVER_EXPIRES:
+            text = "the MQTT broker %s discards queued messages after an outage of %d s; raise its session expiry limit"
+            _log.warning(text, self._address, expiry_s)
         self._has_connected = True
         self._connection.subscribe(self._filters)
 
@@ -116,7 +120,7 @@ class MqttSubscriber:
             if topic_filter not in self._filters:
                 self._unsubscribe(topic_filter)
         # Even a message for an obsolete subscription is routed, because it may be the only copy.
-        routes = [route for route in self._routes if route.pattern.matches(message.topic)]
+        routes = routes_for(message.topic, self._routes)
         if message.clears_retained:
             routes = []
         self._intake.accept(message, routes)

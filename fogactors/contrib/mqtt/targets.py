@@ -41,6 +41,10 @@ class RouteTarget(ABC):
     def bind(self, segments: Mapping[str, str]) -> Send:
         """Return the function that sends the values of a topic. Raises an error if a named level is invalid."""
 
+    @abstractmethod
+    def identity(self, segments: Mapping[str, str]) -> object:
+        """Return a value that is equal for the targets of different routes if they have the same receiver."""
+
     def ordering_key(self, segments: Mapping[str, str]) -> str | None:
         """Return the key whose values must be sent one at a time, or `None` if their order does not matter."""
         return None
@@ -60,6 +64,9 @@ class TaskTarget(RouteTarget):
 
     def bind(self, segments: Mapping[str, str]) -> Send:
         return self._parameters.bind(self._task.submit, segments)
+
+    def identity(self, segments: Mapping[str, str]) -> object:
+        return self._task.service, self._task.name, self._task.settings.on
 
 
 class ActorTarget(RouteTarget):
@@ -84,6 +91,9 @@ class ActorTarget(RouteTarget):
     def bind(self, segments: Mapping[str, str]) -> Send:
         actor = self._class.ref(segments[KEY])
         return self._parameters.bind(partial(actor.tell, self._method), segments)
+
+    def identity(self, segments: Mapping[str, str]) -> object:
+        return self._class, self._method, segments[KEY]
 
     def ordering_key(self, segments: Mapping[str, str]) -> str:
         return segments[KEY]
@@ -111,6 +121,9 @@ class EventTarget(RouteTarget):
         event_type = self._event_type.format_map(segments)
         check_event_type(event_type)
         return _EventSender(self._service, event_type).send
+
+    def identity(self, segments: Mapping[str, str]) -> object:
+        return self._event_type.format_map(segments)
 
 
 class _EventSender:

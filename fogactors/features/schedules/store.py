@@ -34,6 +34,9 @@ from fogactors.wire.messages import UTC, Priority, TaskState
 Missed = Literal["once", "all", "skip"]
 Overlap = Literal["skip", "queue", "allow", "replace"]
 
+LONGEST_S: Final = 366 * 86_400
+"""The longest interval of a schedule, in seconds."""
+
 
 class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The settings that determine when a schedule runs.
@@ -46,7 +49,7 @@ class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
     tz: str = "UTC"
     overlap: Overlap = "skip"
     missed: Missed = "once"
-    missed_within_s: float = 86_400.0
+    missed_within_s: float = float(LONGEST_S)
     missed_max: int = 100
 
 

@@ -24,12 +24,11 @@ from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
 from fogactors.errors import ScheduleError
-from fogactors.features.schedules.store import Missed, Overlap, Timing
+from fogactors.features.schedules.store import LONGEST_S, Missed, Overlap, Timing
 from fogactors.util.clock import utc_now
 from fogactors.util.durations import Duration, to_seconds
 
 UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
-LONGEST_S: Final = 366 * 86_400
 MISSED_LIMIT: Final = 1000
 """The maximum value of `missed_max`. A limit is needed because every waiting run is stored in the schedule's record."""
 COUNT_LIMIT: Final = 20_000

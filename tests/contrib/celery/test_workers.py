@@ -461,7 +461,7 @@ def test_client_without_a_broker_fails_instead_of_keeping_tasks_in_memory(tmp_pa
     monkeypatch.chdir(tmp_path)
     with Celery(broker="fogactors://nowhere", set_as_current=False) as app:
         for _ in range(2):
-            with pytest.raises(OperationalError, match="found no broker"):
+            with pytest.raises(OperationalError, match="no broker is configured"):
                 app.send_task("anything")
 
 
@@ -478,7 +478,7 @@ def test_client_does_not_find_the_instance_of_another_project(tmp_path: Path):
             assert any("the server is up" in line for line in up.stderr or ())
             run = partial(subprocess.run, client, env=env, capture_output=True, text=True, timeout=WAIT_S)
             assert run(cwd=tmp_path / "one").returncode == 0
-            assert "found no broker" in run(cwd=tmp_path / "two").stderr
+            assert "no broker is configured" in run(cwd=tmp_path / "two").stderr
         finally:
             up.terminate()
             up.communicate(timeout=WAIT_S)

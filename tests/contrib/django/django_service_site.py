@@ -21,6 +21,7 @@ from fogactors.contrib.django import Outbox
 from fogactors.contrib.django.connections import ConnectionCleanup, configured_names
 from fogactors.contrib.django.models import OutboxRow
 from fogactors.errors import FlowDefinitionError, TaskArgumentError, TaskDefinitionError
+from fogactors.service.outbox.table import new_row_id
 
 jobs = Service("checks")
 outbox = Outbox(jobs)
@@ -255,20 +256,25 @@ class Transactions(WithService):
 
     def test_unreadable_row_is_kept_and_reported(self):
         with self.assertLogs("fogactors") as logs:
-            OutboxRow.objects.create(id="damaged", service="checks", body=b"?", created=0)
+            OutboxRow.objects.create(id=new_row_id(), service="checks", body=b"?", created=0)
             assert outbox.submit(count.call("none")).result(TIMEOUT_S) == 0
             eventually(lambda: OutboxRow.objects.count() == 1 and OutboxRow.objects.get().error)
             eventually(lambda: any("1 of its rows" in str(vars(record)) for record in logs.records))
 
     def test_error_with_a_nul_character_is_recorded(self):
-        OutboxRow.objects.create(id="damaged", service="checks", body=rb'{"type":"\u0000"}', created=0)
+        OutboxRow.objects.create(id=new_row_id(), service="checks", body=rb'{"type":"\u0000"}', created=0)
         eventually(lambda: OutboxRow.objects.get().error)
 
     def test_locked_row_does_not_block_others(self):
         with transaction.atomic("persistent"):
-            OutboxRow.objects.create(id="locked", service="checks", body=b"?", created=0)
-            OutboxRow.objects.using("persistent").select_for_update().get(id="locked")
+            row = OutboxRow.objects.create(id=new_row_id(), service="checks", body=b"?", created=0)
+            OutboxRow.objects.using("persistent").select_for_update().get(id=row.id)
             assert outbox.submit(count.call("none")).result(TIMEOUT_S) == 0
+
+    def test_row_of_another_process_is_left_alone(self):
+        OutboxRow.objects.create(id="0" * 32, service="checks", body=b"?", created=time.time())
+        assert outbox.submit(count.call("none")).result(TIMEOUT_S) == 0
+        assert OutboxRow.objects.get(id="0" * 32).attempts == 0
 
     def test_invalid_work_is_rejected_before_commit(self):
         with transaction.atomic():

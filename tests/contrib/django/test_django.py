@@ -101,8 +101,13 @@ def site(made: Site, tmp_path: Path) -> Site:
     return Site(made.python, shutil.copytree(made.folder, tmp_path, dirs_exist_ok=True))
 
 
-def test_site_without_broker_runs_tasks_in_process(site: Site):
-    assert "OK" in site.run(*CHECKS)
+def test_site_in_memory_runs_tasks_in_process(site: Site):
+    assert "OK" in site.run(*CHECKS, FOGACTORS_URL="memory://")
+
+
+def test_enqueue_without_a_broker_is_rejected(site: Site):
+    enqueue = "from shop.tasks import charge; charge.enqueue('a', 100)"
+    assert "no broker is configured" in site.run("manage.py", "shell", "-v0", "-c", enqueue, code=1)
 
 
 def test_task_state_is_stored_in_discovered_up_instance(site: Site, monkeypatch: pytest.MonkeyPatch):

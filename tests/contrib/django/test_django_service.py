@@ -83,7 +83,7 @@ async def test_connections_and_outbox(django_python: Path, postgresql: PostgreSQ
     with Project(django_python, tmp_path, DJANGO_SETTINGS_MODULE="settings", **postgresql.variables()) as project:
         checks = await anyio.Path(__file__).with_name("django_service_site.py").read_text()
         project.write({"settings.py": SETTINGS, "checks.py": checks})
-        await project.run("-m", "django", "test", "checks", "--keepdb")
+        await project.run("-m", "django", "test", "checks", "--keepdb", FOGACTORS_URL="memory://")
 
 
 @pytest.mark.parametrize("target", ["mysite.jobs", "shop.tasks"])

@@ -272,3 +272,64 @@ def test_pattern_does_not_match_other_topics(pattern, topic):
 )
 def test_only_overlapping_filters_are_merged(filters, expected):
     assert covering_filters(filters.split()) == expected.split()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("patterns", "expected"),
+    [
+        (("{room}/lobby/+", "{room}/+/door"), ["museum"]),
+        (("{room}/lobby/+", "museum/#"), ["museum"]),
+        (("{room}/lobby/+", "+/{room}/door"), ["lobby", "museum"]),
+    ],
+)
+async def test_overlapping_routes_submit_each_call_once(service, mqtt, patterns, expected):
+    rooms = []
+
+    @service.task
+    async def enter(people: int, room: str = "") -> None:
+        rooms.append(room)
+
+    mqtt.route(patterns[0], enter)
+    mqtt.route(patterns[1], enter.options(priority="high"))
+    async with service.testing() as fog:
+        await mqtt.inject("museum/lobby/door", "1")
+        await eventually(lambda: len(rooms) >= len(expected))
+        await fog.wait_idle()
+    assert sorted(rooms) == expected
+
+
+@pytest.mark.asyncio
+async def test_overlapping_routes_tell_each_actor_once(service, mqtt):
+    @service.actor
+    class Building(Durable):
+        visitors: int = 0
+
+        async def enter(self, people: int) -> None:
+            self.visitors += people
+
+        async def total(self) -> int:
+            return self.visitors
+
+    for pattern in ("{key}/lobby/+", "{key}/+/door", "+/{key}/door"):
+        mqtt.route(pattern, Building.enter)
+    async with service.testing():
+        await mqtt.inject("museum/lobby/door", "1")
+        assert [await Building.ref(key).ask(Building.total) for key in ("museum", "lobby")] == [1, 1]
+
+
+@pytest.mark.asyncio
+async def test_overlapping_routes_publish_an_event_once(service, mqtt):
+    seen = []
+
+    @service.on("door.opened", concurrency=1)
+    async def note(event: Event[int]) -> None:
+        seen.append(event.data)
+
+    mqtt.route("doors/+", event="door.opened")
+    mqtt.route("+/front", event="door.opened")
+    async with service.testing():
+        await mqtt.inject("doors/front", "1")
+        await mqtt.inject("doors/back", "2")
+        await eventually(lambda: 2 in seen)
+    assert seen == [1, 2]

@@ -31,6 +31,7 @@ from fogactors import (
 from fogactors.contrib.sqlalchemy import AsyncOutbox, Outbox
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ConfigError, NoTierFits, TaskDefinitionError, UsageError
+from fogactors.service.outbox.table import new_row_id
 from fogactors.util.clock import unix_time, utc_now
 from fogactors.util.timings import Timings
 from tests.ops.test_problems import told
@@ -97,6 +98,18 @@ async def test_worker_publishes_rows_of_an_unconnected_client(app: App, wrap):
     assert [row.task_id for row in await app.rows()] == [handle.id]
     async with app.service.testing():
         assert await handle.result(TIMEOUT_S) == "a"
+
+
+@pytest.mark.usefixtures("in_memory")
+@pytest.mark.parametrize("uses_kit", [False, True], ids=["in process", "kit"])
+async def test_process_in_memory_leaves_the_rows_of_other_processes(app: App, uses_kit: bool):
+    await app.commit(app.echo.call("other"))
+    await app.execute(app.table.update().values(id="0" * 32))
+    async with app.service.testing() if uses_kit else app.service:
+        handle = await app.commit(app.echo.call("own"))
+        await handle.result(TIMEOUT_S)
+    assert app.runs == ["own"]
+    assert [(row.id, row.attempts) for row in await app.rows()] == [("0" * 32, 0)]
 
 
 async def test_only_committed_work_runs(app: App):
@@ -262,7 +275,7 @@ async def test_rejected_publish_is_retried(app: App):
 
 async def test_unreadable_rows_are_kept_and_do_not_block_others(app: App):
     row = {"service": "shop", "task_id": "", "body": b'{"type":"newer"}', "created": 0}
-    await app.execute(app.table.insert().values([{"id": str(number), **row} for number in range(110)]))
+    await app.execute(app.table.insert().values([{"id": new_row_id(), **row} for _ in range(110)]))
     async with app.service.testing(background=False):
         assert await (await app.commit(app.echo.call("a"))).result(TIMEOUT_S) == "a"
     assert [row.error for row in await app.rows()] == [Mentions("newer")] * 110

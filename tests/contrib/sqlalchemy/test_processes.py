@@ -89,9 +89,12 @@ async def test_each_committed_task_has_one_outcome(app: Deployment, count: int):
 
 
 @pytest.mark.parametrize("app", ["postgresql"], indirect=True)
-async def test_only_the_application_uses_serializable_transactions(app: Deployment):
+@pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb"])
+async def test_only_the_application_uses_serializable_transactions(app: Deployment, dialect: str):
+    """PostgreSQL stands in for MySQL, where a stricter level deadlocks the application's inserts."""
     service = Service("strict")
     engine = create_async_engine(app.code.URL, isolation_level="SERIALIZABLE", pool_size=1, max_overflow=0)
+    engine.dialect.name = dialect
     outbox = AsyncOutbox(service, engine, app.code.metadata)
 
     @service.task
@@ -125,6 +128,30 @@ async def test_payloads_from_a_child_process_reach_another_machine(app: Deployme
         receiver = await start("receiver")
         assert [await app.service.handle(each).result(WAIT_S) for each in ids] == [3_000_000] * 2
     assert (await receiver.stop()).code == 0
+
+
+CAMERA = """
+import sqlalchemy as sa
+from fogactors import Service
+from fogactors.contrib.sqlalchemy import Outbox
+import {module}
+
+camera = Service("{module}-camera")
+camera.task(name="idle")(lambda: None)
+unreachable = Service("{module}-unreachable")
+Outbox(unreachable, sa.create_engine("sqlite:///missing/orders.db"), sa.MetaData())
+"""
+
+
+async def test_worker_of_another_service_sweeps_the_outbox(app: Deployment):
+    (app.fog.folder / "camera.py").write_text(CAMERA.format(module=app.name))
+    with app.code.engine.begin() as connection:  # Only a sweep publishes the row of a `Connection`.
+        app.code.outbox.submit(connection, app.code.ship.call("order"))
+    worker = app.fog.start("worker", "camera:camera", "--processes", "1")
+    await eventually(lambda: not select(app, "SELECT id FROM fogactors_outbox"), "the sweep", WAIT_S)
+    done = await worker.stop()
+    assert done.code == 0
+    assert "unreachable" not in done.err
 
 
 async def test_offloadable_task_cannot_use_an_outbox(app: Deployment):

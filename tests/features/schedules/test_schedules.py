@@ -176,6 +176,15 @@ async def test_policy_for_missed_runs_applies_after_a_week_without_workers(optio
         assert event.dropped == (await shop.status()).missed == totals(fog).runs_missed == 168 - len(hours)
 
 
+@pytest.mark.parametrize(("cron", "days", "due_day"), [("0 0 1 * *", 50, 28), ("0 0 1 1 *", 700, 362)])
+async def test_rare_schedule_runs_once_after_a_long_outage(cron, days, due_day):
+    shop = Shop(cron)
+    async with shop.testing() as fog:
+        fog.advance(days * 24 * HOUR_S)
+        await fog.run_schedules(hours=1)
+        assert shop.ran == [due_day * 24]
+
+
 async def test_run_due_during_a_restart_is_not_missed():
     shop = Shop(missed="skip")
     async with shop.testing() as fog:

@@ -144,3 +144,33 @@ def test_check_reports_all_unrunnable_definitions(arguments, tmp_path):
         "call shop.estimate",
         "schedule shop/digest",
     }
+
+
+CLINIC = {
+    "clinic/__init__.py": "",
+    "clinic/service.py": "from fogactors import Service\nsvc = Service('clinic')\nother = Service('other')",
+    "clinic/worker.py": "import clinic.imported\nfrom clinic.service import svc",
+    "clinic/imported.py": "from clinic.service import svc\n@svc.task\ndef job() -> None: ...",
+    "clinic/common.py": "from .service import svc as jobs",
+    "clinic/client.py": "from clinic.service import svc\nsvc.blocking.submit(task)",
+    "clinic/foreign.py": "from clinic.service import other as svc\n@svc.task\ndef job() -> None: ...",
+    "clinic/broken.py": "@svc.task(",
+    "tests/helpers.py": "from clinic.service import svc\n@svc.task\ndef job() -> None: ...",
+}
+FORGOTTEN = {
+    "clinic/jobs/relative.py": "from ..service import svc\n@svc.every(days=1)\ndef job() -> None: ...",
+    "clinic/dotted.py": "import clinic.service\n@clinic.service.svc.on('a')\ndef job() -> None: ...",
+    "clinic/indirect.py": "from clinic.common import jobs\njobs.task(print)\nraise SystemExit(9)",
+    "billing/__init__.py": "from clinic.service import *\n@svc.task\ndef job() -> None: ...",
+}
+
+
+@pytest.mark.system
+def test_check_names_the_modules_that_are_never_imported(tmp_path):
+    for name, text in (CLINIC | FORGOTTEN).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    command = [sys.executable, "-m", "fogactors", "check", "--json", "clinic.worker:svc"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
+    texts = [finding["text"] for finding in json.loads(done.stdout)["findings"]]
+    assert texts == [Mentions(name) for name in sorted(FORGOTTEN)]

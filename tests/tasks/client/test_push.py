@@ -101,6 +101,7 @@ async def test_only_one_result_is_pushed_for_each_wait(reads):
         assert [each in reads for each in handles] == [False, True, True]
 
 
+@pytest.mark.usefixtures("in_memory")
 def test_blocking_caller_receives_values_and_errors(reads, monkeypatch):
     for module in (push, reader):  # A busy machine must not cause a lookup.
         monkeypatch.setattr(module, "FIRST_READ_S", 30.0)
