@@ -23,6 +23,7 @@ from fogactors.runtime.connect import connect, tiers_of
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.runtime.observe.trees import class_name, tree_live, tree_spec
 from fogactors.runtime.program import role_context
+from fogactors.service.default import default_service
 from fogactors.service.loading import unrunnable
 from fogactors.service.unimported import unimported
 from fogactors.util.patching import check_worker_is_unpatched
@@ -57,6 +58,8 @@ def check(
     findings += unrunnable(settings, tiers_of(settings), loaded.values())
     for target, service in loaded.items():
         findings += unimported(service, target.partition(":")[0])
+    if settings.tasks.modules and default_service.internals.registry.names():
+        findings += unimported(default_service, settings.tasks.modules[0])
     if celery:
         findings += check_celery(celery, beat, settings)
     elif beat is not None:

@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from fogactors.errors import TaskDefinitionError
+from fogactors.service import task
 from fogactors.service.service import Service
-from fogactors.tasks.task import TaskDecorator, default_registry
+from fogactors.tasks.task import default_registry
 
 
 class _DefaultService(Service):
@@ -18,7 +19,7 @@ class _DefaultService(Service):
         super().__init__("")
         self.internals.registry = default_registry
         self.internals.origin = Path()
-        self.task = TaskDecorator(default_registry, lambda: self.internals)
+        self.task = task
 
     def _reject_feature(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise TaskDefinitionError("the default service can only run tasks; create a `Service` for this feature")

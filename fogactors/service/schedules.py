@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from fogactors.errors import ScheduleError, TaskError, WireError
+from fogactors.errors import ScheduleError, StoreError, TaskError, WireError
 from fogactors.features.schedules.store import Definition, ScheduledTask, Timing, service_of
 from fogactors.features.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.payloads.references import has_references
@@ -61,12 +61,23 @@ class Schedules:
             **options: The interval, time zone and other timing options. See `Service.every`.
 
         Raises:
-            ScheduleError: The schedule is invalid, or a worker's code or settings define a schedule with this name.
+            ScheduleError: The schedule is invalid, a worker's code or settings define a schedule with this name, or
+                the task is for an edge site and the service has no worker at the center.
         """
         schedule_id = self._id(name)
         with _prefix_errors(schedule_id):
             definition = self._define(call, create_timing(cron, options))
-        await self._run(lambda client: client.schedules().add(schedule_id, definition))
+
+        async def add(client: Client) -> None:
+            schedules = client.schedules()
+            if (on := call.task.settings.on) and await _has_only_sites(client, on):
+                raise ScheduleError(
+                    f"schedule {schedule_id} would not run, because service {self._service.name} has no worker at the "
+                    f"center to submit its runs; start one, or add the schedule at the site {on}"
+                )
+            await schedules.add(schedule_id, definition)
+
+        await self._run(add)
 
     @must_await()
     async def remove(self, name: str) -> bool:
@@ -220,6 +231,15 @@ class Schedules:
         # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
         definition = Definition(timing=timing, task=scheduled, retry_s=to_seconds(settings.retry.max_s))
         return decode(encode(definition), Definition)
+
+
+async def _has_only_sites(client: Client, name: str) -> bool:
+    """Return whether the client is at the center, and all of the service's nodes are sites, including the named one."""
+    with suppress(StoreError):  # The user may lack permission to list the nodes.
+        nodes = await client.nodes(None)
+        if any(node.name == name for node in nodes) and all(node.is_site for node in nodes):
+            return await client.uplink() is None
+    return False
 
 
 @contextmanager

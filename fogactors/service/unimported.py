@@ -107,7 +107,11 @@ class _Sources:
         if module in sys.modules:
             value: object = sys.modules[module]
             for attribute in attributes:
-                value = getattr_static(value, attribute, None)  # `getattr` could evaluate a lazy proxy.
+                # Our package exports its names lazily. Elsewhere, `getattr` could evaluate a lazy proxy.
+                if value is sys.modules["fogactors"]:
+                    value = getattr(value, attribute, None)
+                else:
+                    value = getattr_static(value, attribute, None)
             yield value
         elif module and attributes and depth < _MAX_ALIASES:
             first, *rest = attributes

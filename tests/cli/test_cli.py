@@ -150,6 +150,7 @@ def test_failed_task_exits_1_with_error_type_and_message(fog, here):
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("in_memory")
 def test_task_that_kills_its_worker_fails_permanently(fog, here):
     code, _, err = fog("submit", f"{here}.dies", "-i", here)
     assert code == 1
@@ -341,6 +342,7 @@ def test_up_exits_0_on_signal(here, number):
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("in_memory")
 def test_second_signal_exits_immediately(here, tmp_path):
     mark = tmp_path / "mark"
     process = start("submit", f"{here}.slow", f"mark={mark}", "seconds=30", "-i", here)
@@ -360,6 +362,7 @@ def test_second_signal_exits_immediately(here, tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("in_memory")
 def test_hung_thread_does_not_block_exit(here, tmp_path, monkeypatch):
     monkeypatch.setenv("FOGACTORS_SHUTDOWN__TIMEOUT_S", "1.5")
     monkeypatch.setenv("FOGACTORS_EXECUTOR__DRAIN_S", "0.2")

@@ -15,7 +15,7 @@ from fogactors.edge.gateway import start_gateway
 from fogactors.edge.gateway.actor import NAME as GATEWAY
 from fogactors.edge.gateway.deliveries import Deliveries
 from fogactors.edge.protocol import AnyRequest, Poll
-from fogactors.errors import StoreUnavailable, TaskExpired
+from fogactors.errors import ScheduleError, StoreUnavailable, TaskExpired
 from fogactors.ops import enrollment
 from fogactors.roles.registry import ROOT
 from fogactors.runtime.config.tables import ExecutorSettings
@@ -24,7 +24,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire.sites import ingress
 from fogactors.wire.topology import DLQ_STREAM, Topology
 from tests.edge.network import Network
-from tests.support.errors import Mentions
+from tests.support.errors import Mentions, raises
 from tests.support.polling import TIMEOUT_S, eventually
 from tests.tasks.payloads.support import clear_cache, data
 
@@ -217,6 +217,12 @@ async def test_steps_of_a_central_flow_run_at_the_site(tmp_path):
         look = net.look.options(on="north")
         flow = gather(chain(look.call(number), look) for number in range(30))
         assert await (await flow.submit()).result(TIMEOUT_S) == list(range(30))
+
+
+async def test_center_without_a_worker_rejects_a_schedule_for_a_site(tmp_path):
+    async with Network.open(tmp_path) as net, net.cams:
+        with raises(ScheduleError, "cams", "north"):
+            await net.cams.schedules.add("look", net.look.options(on="north").call(1), minutes=5)
 
 
 async def test_submit_each_includes_offline_sites(tmp_path):

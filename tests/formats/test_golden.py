@@ -41,6 +41,8 @@ RETIRED = {
     "array<Health> | array<Offer> | array<Outcome> | array<Poll> | array<Upload> | array<Where>",
     # The limit was raised. Sites have always sent longer tracebacks, whose reports a 0.3 gateway rejects.
     'site_report.failures[].traceback: str(max_length=1000) = ""',
+    # The default was raised, and also applies to stored schedules. An older worker still drops a run after a day.
+    "schedule.definition.timing.missed_within_s: float = 86400.0",
 }
 """The lines of released golden files that no longer apply. Explain why each change is compatible."""
 

@@ -118,6 +118,7 @@ def test_blocking_as_completed_stops_waiting_when_the_loop_is_left():
 
 
 @pytest.mark.expensive
+@pytest.mark.usefixtures("in_memory")
 def test_loop_over_blocking_handles_reads_results_in_batches(reads):
     with shop.blocking as service:
         handles = [service.submit(double, number) for number in range(200)]

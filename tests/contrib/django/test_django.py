@@ -75,8 +75,9 @@ class Site:
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 
-    def shell(self, code: str, services: Services | None = None) -> str:
-        return self.run("manage.py", "shell", "-v0", "-c", f"from shop.tasks import charge; {code}", services=services)
+    def shell(self, code: str, services: Services | None = None, **more: str) -> str:
+        script = f"from shop.tasks import charge; {code}"
+        return self.run("manage.py", "shell", "-v0", "-c", script, services=services, **more)
 
     def start_worker(self, services: Services) -> Command:
         out, err = self.folder / "worker.out", self.folder / "worker.err"
@@ -153,7 +154,7 @@ def test_errors_are_reported_in_one_line(site: Site):
         "charge.using(backend='typo')",
     )
     tries = "".join(f"try: {each}\nexcept Exception as error: print(error)\n" for each in mistakes)
-    mails, retries, typo, _durability_warning = site.shell(f"\n{tries}").splitlines()
+    mails, retries, typo, _durability_warning = site.shell(f"\n{tries}", FOGACTORS_URL="memory://").splitlines()
     assert mails == Mentions("mails", "light", "medium", "heavy")
     assert retries == Mentions("OPTIONS", "TASKS['patient']", "retries")
     assert typo.startswith("Could not find backend 'fogactors.contrib.django.FogBackend'")

@@ -174,3 +174,12 @@ def test_check_names_the_modules_that_are_never_imported(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
     texts = [finding["text"] for finding in json.loads(done.stdout)["findings"]]
     assert texts == [Mentions(name) for name in sorted(FORGOTTEN)]
+
+
+@pytest.mark.system
+def test_check_names_a_module_of_bare_tasks_that_is_never_imported(tmp_path):
+    for name in ("listed", "forgotten"):
+        (tmp_path / f"{name}.py").write_text("from fogactors import task\n@task\ndef job() -> None: ...")
+    command = [sys.executable, "-m", "fogactors", "check", "--json", "--import", "listed"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
+    assert [finding["text"] for finding in json.loads(done.stdout)["findings"]] == [Mentions("forgotten.py")]
