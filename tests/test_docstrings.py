@@ -197,6 +197,7 @@ def isolate(monkeypatch, tmp_path):
 
 @pytest.mark.system
 @pytest.mark.parametrize(("name", "source"), EXAMPLES, ids=[name for name, _ in EXAMPLES])
+@pytest.mark.usefixtures("in_memory")
 def test_docstring_example_runs(name: str, source: str):
     Example(name, source).run()
 

@@ -50,7 +50,7 @@ def add(a: int, b: int) -> int:
 
 
 async def main():
-    async with fog() as system, EventBus(source="shop") as bus:
+    async with fog() as system, EventBus("memory://", source="shop") as bus:
         assert await (await system.submit(add, 1, 2)).result(timeout=5) == 3
         await bus.publish("order.placed")
 

@@ -54,7 +54,7 @@ def test_program_raises_bus_unavailable_after_fogactors_up_is_killed(monkeypatch
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
     assert run("shop.py") == Mentions("BusUnavailable", "shop", "fogactors up")
     fog("forget", "shop")
-    assert "ran in this process" in run("shop.py")
+    assert run("shop.py") == Mentions("BusUnavailable", "no broker is configured")
 
 
 def test_broker_url_is_preserved_in_data_backup(monkeypatch: pytest.MonkeyPatch):

@@ -196,6 +196,7 @@ def test_only_the_otel_module_needs_opentelemetry():
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("in_memory")
 def test_spans_stay_nested_across_blocking_api_threads_events_and_calls(spans: Spans):
     with shop.blocking, tracer.start_as_current_span("request"):
         shop.blocking.submit(order).result(timeout=30)

@@ -55,7 +55,7 @@ async def test_test_kit_works_as_anyio_fixture(system_of_anyio: Fog):
 class WithUnittest(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self) -> None:
         stack = AsyncExitStack()
-        self.bus = await stack.enter_async_context(EventBus(source="shop"))
+        self.bus = await stack.enter_async_context(EventBus("memory://", source="shop"))
         self.queue = await stack.enter_async_context(TaskQueue("memory://", "jobs"))
         self.server = await stack.enter_async_context(RPCServer("memory://", "math"))
         self.client = await stack.enter_async_context(RPCClient("memory://"))
@@ -73,7 +73,7 @@ class WithUnittest(unittest.IsolatedAsyncioTestCase):
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: EventBus(source="shop"),
+        lambda: EventBus("memory://", source="shop"),
         lambda: TaskQueue("memory://", "jobs"),
         lambda: RPCServer("memory://", "math"),
         lambda: RPCClient("memory://"),
