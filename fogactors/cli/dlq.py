@@ -220,6 +220,9 @@ def edit(
         list[str] | None, typer.Option(metavar="KEY", description="Remove an argument; repeatable.")
     ] = None,
     replay: Annotated[bool, typer.Option("--replay", description="Replay the task after editing it.")] = False,
+    keep_steps: Annotated[
+        bool, typer.Option("--keep-steps", description="Reuse the steps that were saved with the old arguments.")
+    ] = False,
     service: ServiceTarget = None,
     imports: Imports = None,
     json: Json = False,
@@ -227,7 +230,9 @@ def edit(
     """Edit the arguments of a dead-lettered task, on the command line or in $EDITOR.
 
     Specify the task's code with --service or --import. If the arguments do not match the task's parameters, they are
-    rejected and nothing is changed. A KEY can be a path to a nested value, such as order.items.0."""
+    rejected and nothing is changed. A KEY can be a path to a nested value, such as order.items.0.
+
+    The task runs its saved steps again with the new arguments, unless you specify --keep-steps."""
     # The other commands start faster without these imports.
     from fogactors.cli.application import find_service
     from fogactors.cli.files import file_arguments
@@ -251,7 +256,7 @@ def edit(
 
     # Run the editor outside the event loop, which it would otherwise block. A thread is not suitable either, because
     # waiting for the thread would ignore Ctrl-C.
-    new = _changed(dead_letter, definition, change)
+    new = _changed(dead_letter, definition, change, keep_steps=keep_steps)
     run_main(lambda: _store(settings, entry, new, msgspec.json.encode(values), replay, json))
 
 
@@ -274,7 +279,7 @@ def purge(
 ) -> None:
     """Permanently remove dead letters from the dead-letter list.
 
-    Their bodies remain in the stream until its retention period expires."""
+    The reaper erases their bodies from the broker within a day."""
     chosen = select("purge", ids, everything, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     if site:
         run_main(lambda: run_at_site(context, site))
@@ -285,7 +290,7 @@ def purge(
         if not sys.stdin.isatty():
             raise ConfigError("dlq purge: cannot ask for confirmation without a terminal; use --yes")
         total = run_loop(lambda: _count(settings, chosen))
-        text = f"Purge {total} dead letters? Their bodies remain in the stream until its retention period expires."
+        text = f"Purge {total} dead letters? This cannot be undone."
         typer.confirm(text, abort=True)
     run_main(lambda: _act(settings, chosen, "purged", lambda operator: operator.purge(chosen), json))
 
@@ -536,12 +541,12 @@ def definition_of(dead_letter: DeadLetter, services: Mapping[str, Registry]) -> 
         ) from None
 
 
-def _changed(dead_letter: DeadLetter, definition: TaskDef[..., Any], change: Change) -> DeadLetter:
+def _changed(dead_letter: DeadLetter, definition: TaskDef[..., Any], change: Change, *, keep_steps: bool) -> DeadLetter:
     task = task_of(dead_letter)
     while True:
         text = change(task)
         try:
-            return edited(dead_letter, text, definition)
+            return edited(dead_letter, text, definition, keep_steps=keep_steps)
         except TaskArgumentError as error:
             if change is not in_editor:
                 parameters = ", ".join(definition.parameters) or "(none)"

@@ -19,10 +19,12 @@ from fogactors.cli.common import (
     remote_settings,
 )
 from fogactors.ops.formats import count_of
+from fogactors.ops.groups import delete_group
 from fogactors.ops.topology import apply_topology, require_management
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.cluster import boot_definitions, topology_definitions
 from fogactors.runtime.config.topology import topology_of
+from fogactors.runtime.connect import connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
@@ -115,6 +117,24 @@ async def diff(json: Json = False) -> int:
     lines = [str(difference) for difference in differences] or [f"{_count(wanted)}: no differences"]
     print_result(json, differences, *lines)
     return EXIT_DIFFERENT if differences else 0
+
+
+@topology.command("remove-group")
+@in_loop
+async def remove_group(
+    group: Annotated[str, typer.Argument(description="The consumer group. A service's group has the service's name.")],
+    pattern: Annotated[
+        str | None, typer.Argument(description="Remove only the subscription with this event pattern.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Delete the queues of a consumer group, and the events in them.
+
+    Stop the group's subscribers first. Its dead letters are kept."""
+    async with connect(remote_settings(), "topology") as clients:
+        removed = await delete_group(clients, group, pattern)
+    lines = [f"removed {queue} with {count_of(events, 'event')}" for queue, events in removed.items()]
+    print_result(json, {"removed": removed}, *lines)
 
 
 def _count(wanted: Topology) -> str:

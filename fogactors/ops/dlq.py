@@ -23,6 +23,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import anyio
@@ -39,11 +40,13 @@ from fogactors.errors import (
     FlowNotResumable,
     FogError,
     QueueFull,
+    QueueMissing,
     StoreError,
     TaskArgumentError,
     Unroutable,
     WireError,
 )
+from fogactors.features.deadletters.compaction import is_compacting
 from fogactors.features.deadletters.replay import Replay, replay_of
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.deadletters.stream import UPDATE_TYPE, mark_purged, publish_update, stream_offset
@@ -130,7 +133,7 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLe
         return
 
     left = selection.limit
-    end = await index.position()
+    end = await index.highest_offset()
     if end is None:
         return
     async for batch in index.scan(selection.page_size):
@@ -218,10 +221,24 @@ class StreamReader:
 
         Raises:
             DeadLetterMissing: The dead letter is no longer in the stream.
-            BusUnavailable: The broker did not deliver a record in time.
+            BusUnavailable: The broker did not deliver a record in time, or the stream is being compacted.
             QueueMissing: The stream does not exist.
             AccessRefused: The user is not allowed to read the stream.
         """
+        try:
+            return await self._read(entry)
+        except (DeadLetterMissing, BusUnavailable, QueueMissing) as error:
+            if await self._is_compacting():
+                text = f"dlq-reaper is compacting the stream {DLQ_STREAM}; run the command again in a minute"
+                raise BusUnavailable(f"cannot read dead letter {entry.id!r}: {text}") from error
+            raise
+
+    async def _is_compacting(self) -> bool:
+        with suppress(BusError):
+            return await is_compacting(self._bus)
+        return False
+
+    async def _read(self, entry: DeadLetterEntry) -> DeadLetter:
         record = None
         if entry.offset not in self._dropped_offsets:
             record = await self._record_at(entry.offset)
@@ -245,9 +262,12 @@ class StreamReader:
         """Return a dead letter's history, oldest first, by reading the stream up to offset `end`."""
         await self._open("first")
         events: list[HistoryEntry] = []
+        bodies: set[bytes] = set()
         while self._next_offset <= end:
             record = await self._receive()
-            if event := _history_entry(record, entry.id):
+            event = _history_entry(record, entry.id)
+            if event and record.body not in bodies:  # A compaction repeats records.
+                bodies.add(record.body)
                 events.append(event)
         return events
 
@@ -353,10 +373,13 @@ def _step_of(dead_letter: DeadLetter) -> tuple[str, int] | None:
     return node
 
 
-def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
+def edited(
+    dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None, *, keep_steps: bool = False
+) -> DeadLetter:
     """Return the next revision of a dead letter, with the task's arguments replaced by the JSON object `arguments`.
 
-    The rest of the task is preserved byte for byte, except for the fields that depend on the arguments.
+    The rest of the task is preserved byte for byte, except for the fields that depend on the arguments. If the
+    arguments have changed, the task runs its saved steps again, unless `keep_steps` is true.
 
     Raises:
         TaskArgumentError: The arguments do not match `definition`.
@@ -378,7 +401,21 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
         # Avoid decoding and re-encoding the JSON, which could alter numbers that do not fit in 64 bits.
         changes["args"] = msgspec.Raw(keep_unset(arguments, bytes(task.args)))
     body = amend(dead_letter.body, changes, dead_letter.content_type)
-    return replace(dead_letter, body=body, revision=dead_letter.revision + 1)
+    new = replace(dead_letter, body=body, revision=dead_letter.revision + 1)
+    if not keep_steps and _differ(task_of(new).args, task.args):
+        # Tasks share their saved steps only if they have the same fingerprint.
+        fingerprint = blake2b(body, digest_size=8).hexdigest()
+        new.body = amend(body, {"fingerprint": fingerprint}, dead_letter.content_type)
+    return new
+
+
+def _differ(first: msgspec.Raw, second: msgspec.Raw) -> bool:
+    """Return whether two JSON values differ in more than their formatting and the order of their keys."""
+    try:
+        texts = {msgspec.json.encode(msgspec.json.decode(raw), order="sorted") for raw in (first, second)}
+    except BAD_VALUE:
+        return True
+    return len(texts) > 1
 
 
 def _check_arguments(definition: TaskDef[..., Any], arguments: bytes, flow_input: str | None) -> None:
@@ -571,7 +608,7 @@ class Operator:
     async def purge(self, selection: Selection) -> Tally:
         """Mark each selected dead letter as purged, which removes it from the index.
 
-        The body remains in the stream until the retention period expires. The task's saved steps expire after
+        The reaper erases the body from the stream within a day. The task's saved steps expire after
         `result_ttl_s`.
         """
         errors = await missing(self.store, selection)

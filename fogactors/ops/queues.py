@@ -51,6 +51,7 @@ from fogactors.wire.topology import (
     CANARY_QUEUE,
     CANCELLATIONS,
     DLQ,
+    DLQ_COPY,
     DLQ_STREAM,
     REPLICAS,
     RPC_PREFIX,
@@ -146,7 +147,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
         """Whether this is a feed queue. A feed keeps messages for occasional readers, so it needs no consumer."""
         if is_backup_queue(self.name) or _CELERY_FEED.fullmatch(self.name):
             return True
-        return self.name in (DLQ_STREAM, CANCELLATIONS) or (self.name in _FEEDS and not self.consumers)
+        return self.name in (DLQ_STREAM, DLQ_COPY, CANCELLATIONS) or (self.name in _FEEDS and not self.consumers)
 
     @property
     def backlog_s(self) -> float | None:

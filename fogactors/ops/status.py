@@ -30,7 +30,7 @@ from fogactors.errors import (
     StoreUnreachable,
     leaves,
 )
-from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex, DeadLetterUsage
 from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.ops.actors import ActorSummary, summarize
 from fogactors.ops.certificates import Certificate, read_certificates
@@ -185,6 +185,7 @@ class SystemStatus(Struct, kw_only=True):
     nodes: tuple[NodeState, ...] | None = None
     sites: dict[str, SiteReport] = {}
     letters: DeadLetterSummary | None = None
+    dead_letter_usage: DeadLetterUsage | None = None
     schedule_errors: dict[str, str] | None = None
     actors: ActorSummary | None = None
     consumer_timeout_s: float = 0.0
@@ -387,6 +388,7 @@ async def _read_store(clients: Clients, status: SystemStatus, before: SystemStat
         await _read_nodes(store, status)
     with _checking(status, "dead letters"):
         status.letters = await _read_dead_letters(store, before.letters if before else None)
+        status.dead_letter_usage = await DeadLetterIndex(store).usage()
 
     if loop_time() - started >= SUSPICIOUS_S:
         status.store.response_s = await _measure_response(store)

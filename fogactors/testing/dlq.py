@@ -26,7 +26,8 @@ class DeadLetters(Sequence[DeadLetter]):
         dead_letter = await system.dead_letters.wait_for(task=charge, reason="failed")
 
     An edited dead letter appears once, in its latest version. A failed replay creates a separate dead letter with the
-    next `generation`. Replayed and purged dead letters remain in the sequence.
+    next `generation`. Replayed and purged dead letters remain in the sequence until the reaper erases them, which
+    takes at least 12 hours by default.
 
     Args:
         broker: The broker that holds the dead-letter stream.

@@ -24,6 +24,8 @@ from fogactors.wire.topology import (
     CLUSTER,
     CONTROL,
     DLQ,
+    DLQ_COPY,
+    DLQ_LOCK,
     DLQ_STREAM,
     DLX,
     EVENTS,
@@ -98,6 +100,8 @@ class Grant(Struct, frozen=True):
         write: The exchanges that the role publishes to.
         read: The queues that it consumes from, and the exchanges that it binds its own queues to.
         declares: The name prefixes of queues that it creates, binds and consumes from.
+        consumes: The name prefixes of queues that it consumes from, but does not create.
+        owns: The queues that it creates, binds, consumes from and deletes.
         inspects: The name prefixes of queues whose existence it checks. RabbitMQ requires a permission on the queue
             for this check, so the role is granted write permission.
         tasks: Whether it consumes from the task queues of its tiers.
@@ -112,6 +116,8 @@ class Grant(Struct, frozen=True):
     write: tuple[str, ...] = ()
     read: tuple[str, ...] = ()
     declares: tuple[str, ...] = ()
+    consumes: tuple[str, ...] = ()
+    owns: tuple[str, ...] = ()
     inspects: tuple[str, ...] = ()
     tasks: bool = False
     sites: bool = False
@@ -223,10 +229,13 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "dlq-reaper": Grant(
         write=(RESULTS, REPLIES, METRICS, DLQ_STREAM, DLX, TASKS, TASK_QUEUES, *_RETRY),
         read=(CONTROL, DLQ, DLQ_STREAM, RESULTS_PENDING),
+        consumes=(EVENTS_PREFIX,),
+        owns=(DLQ_STREAM, DLQ_COPY, DLQ_LOCK),
         control=True,
-        broker_tags=("management",),  # It lists the queues to prove that a task cannot arrive.
+        broker_tags=("management",),  # This tag lets the reaper list the queues.
         redis=(
             *_RECORD,
+            "~fog:sites:subscriptions +smembers +sadd",
             *_HEARTBEATS,
             *_EVICT,
             "~fog:budget:* +pexpire +pttl",
@@ -298,7 +307,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         control=True,
         redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _DELAY, _PLACEMENTS, _READ_SITES),
     ),
-    "event-publisher": Grant(write=(EVENTS,)),
+    "event-publisher": Grant(write=(EVENTS,), redis=("~fog:sites:subscriptions +smembers",)),
     "event-subscriber": Grant(
         write=(DLX, *_RETRY),
         read=(EVENTS,),
@@ -457,11 +466,13 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
     if any(grant.control for grant in grants):
         declared.append(_quoted(control_queue(user.name, "")) + ".*")
     declared += [_family(prefix, user.services) for grant in grants for prefix in grant.declares]
+    declared += [_quoted(name) for grant in grants for name in grant.owns]
     declared += _labeled(user)
 
     reads = [_quoted(name) for grant in grants for name in grant.read]
     if any(grant.tasks for grant in grants):
         reads += [_quoted(name) for name in _task_queues(user.tiers or tuple(tiers), tuple(tiers))]
+    reads += [_family(prefix) for grant in grants for prefix in grant.consumes]
     reads += [_quoted(name) for name in user.reads]
     reads += [_family(SITE_INGRESS_PREFIX) for grant in grants if grant.sites]
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fogactors.wire.topology import Policy, Queue, QueueFamily, Topology
+from fogactors.wire.topology import DLQ_STREAM, Policy, Queue, QueueFamily, Topology
 
 _KEYS: Final = (
     ("max_length", "max-length"),
@@ -41,6 +41,7 @@ _IGNORED: Final = {
 _QUEUE_PRIORITY: Final = 10
 _FAMILY_PRIORITY: Final = 5
 _STREAM_SEGMENTS: Final = 8
+_DLQ_SEGMENT_BYTES: Final = 8 << 20
 
 # The embedded broker implements no consumer timeouts, and no size limits that drop messages.
 _ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if ours not in ("consumer_timeout_ms", "max_bytes")}
@@ -64,6 +65,8 @@ def policy_definition(queue: Queue) -> dict[str, Any]:
     if queue.type == "stream" and policy.max_bytes:
         # RabbitMQ removes only whole segments, whose default size is 500 MB.
         definition["stream-max-segment-size-bytes"] = policy.max_bytes // _STREAM_SEGMENTS
+    elif queue.name == DLQ_STREAM:
+        definition["stream-max-segment-size-bytes"] = _DLQ_SEGMENT_BYTES
     return definition
 
 

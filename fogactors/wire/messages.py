@@ -276,6 +276,20 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     result_ttl: Seconds | None = None  # This field must be last, because `store.holds` reads it from the end.
 
 
+class EventDelay(Struct, kw_only=True, omit_defaults=True):
+    """The time at which the retry of an event is due.
+
+    Attributes:
+        not_before: The due time, according to the store's clock if the subscriber has a store.
+        wait_s: The part of the delay that remains after the current delay queue, in seconds.
+        clock_offset: See `TaskMessage`.
+    """
+
+    not_before: UTC
+    wait_s: Seconds
+    clock_offset: Annotated[float, Meta(ge=-1e10, le=1e10)] | None = None
+
+
 class EventMessage(Struct, kw_only=True, omit_defaults=True):
     """A domain event.
 
@@ -285,6 +299,8 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
         unknown_s: The time in seconds that the event has spent in delay queues, waiting for a handler that accepts its
             data.
         site: The edge site that published the event, as verified by its gateway.
+        generation: The number of times the event was replayed from a dead letter.
+        delay: The rest of a retry's delay, if it exceeds that of the current delay queue.
     """
 
     schema: str = _schema("event/1")
@@ -300,6 +316,8 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
     unknown_s: Seconds = 0.0
     headers: Headers | None = None
     site: Text | None = None
+    generation: AttemptCount = 0
+    delay: EventDelay | None = None
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):

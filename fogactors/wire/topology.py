@@ -65,6 +65,9 @@ CANARY_QUEUE: Final = "broker.canary"
 DLX: Final = "dlx"
 DLQ_STREAM: Final = "dlq.parked"
 """The name of the stream that stores dead letters. The stream's fanout exchange has the same name."""
+DLQ_COPY: Final = "dlq.copy"
+DLQ_LOCK: Final = "dlq.lock"
+"""The queues that exist only while the stream is compacted. See `fogactors.features.deadletters.compaction`."""
 DLQ: Final = "dlq"
 RESULTS_PENDING: Final = "results.pending"
 """The name of the queue for results that are waiting to be stored.
@@ -96,9 +99,16 @@ EVENTS_PREFIX: Final = "events."
 LIVE_PREFIX: Final = "live.events."
 """The prefix of event queues for subscribers without a group. Such a queue is deleted when its connection closes."""
 DLQ_RETENTION_S: Final = 7 * 24 * 3600
+"""The time in seconds for which a replayed dead letter is kept, unless `[dlq] retention_s` is set."""
+DLQ_MAX_MB: Final = 1024
+"""The default budget for unhandled dead letters, in MiB."""
 EVENTS_MAX_LENGTH: Final = 100_000
-"""The default length limit of an event group's queue. A full queue drops its oldest events, so that a slow group does
-not block publishers."""
+"""The default length above which the oldest events in a group's queue are dead-lettered."""
+EVENTS_HEADROOM: Final = 25_000
+"""The number of further events that a group's queue accepts before it rejects publishes.
+
+It gives the reaper time to dead-letter the overflow. See `fogactors.roles.dlq.overflow`.
+"""
 
 RPC_PREFIX: Final = "rpc."
 """The prefix for remote call queues: `rpc.<service>`."""
@@ -192,10 +202,14 @@ class QueueFamily(Struct, frozen=True):
     """A group of queues that share a name prefix and a policy. Applications create these queues at run time.
 
     Per-queue policies and families with a longer prefix take precedence.
+
+    Attributes:
+        overflow_at: The length above which the reaper dead-letters the oldest events of a queue, if it does.
     """
 
     prefix: str
     policy: Policy
+    overflow_at: int | None = None
 
     @property
     def queue(self) -> Queue:
@@ -248,6 +262,13 @@ class Topology(Struct, frozen=True):
         """Return whether a queue is listed, or belongs to one of the families."""
         is_listed = any(queue.name == name for queue in self.queues)
         return is_listed or any(name.startswith(family.prefix) for family in self.families)
+
+    def overflow_at(self, queue: str) -> int | None:
+        """Return the length above which the reaper dead-letters a queue's oldest events, or `None` if it does not."""
+        families = [family for family in self.families if queue.startswith(family.prefix)]
+        if not families:
+            return None
+        return max(families, key=lambda family: len(family.prefix)).overflow_at
 
     def amqp_bindings(self) -> Iterator[tuple[Binding, str, dict[str, Any]]]:
         """Yield each binding with its routing key and arguments. A headers exchange uses only the arguments."""
@@ -322,8 +343,10 @@ def delayed_s(queue: str) -> int:
 def fog_topology(
     tiers: tuple[str, ...] = ("light", "medium", "heavy"),
     *,
-    retention_s: int = DLQ_RETENTION_S,
+    retention_s: int = 0,
+    dlq_max_mb: int = DLQ_MAX_MB,
     events_max_length: int = EVENTS_MAX_LENGTH,
+    drops_events: bool = False,
     work_max_length: int = WORK_MAX_LENGTH,
     work_max_mb: int = WORK_MAX_MB,
     tier_max_length: int = TIER_MAX_LENGTH,
@@ -333,8 +356,10 @@ def fog_topology(
 
     Args:
         tiers: The tier names, from lightest to heaviest.
-        retention_s: Seconds that `dlq.parked` keeps dead letters and their history.
-        events_max_length: The maximum number of events in each group's queue.
+        retention_s: Seconds that `dlq.parked` keeps dead letters and their history, or 0 for no limit.
+        dlq_max_mb: The maximum total size of the dead letters that wait in `dlq`, in MiB.
+        events_max_length: The number of events at which a group's queue is full.
+        drops_events: Whether a full queue drops its oldest events, instead of leaving them for the reaper.
         work_max_length: The maximum number of tasks in each queue of a service.
         work_max_mb: The maximum total size of the tasks in each queue of a service, in MiB.
         tier_max_length: The maximum number of tasks in each queue of a tier.
@@ -370,8 +395,8 @@ def fog_topology(
         Queue(RESULTS_PENDING),
         Queue(METRICS_QUEUE, policy=Policy(max_length=100_000, overflow="drop-head")),
         Queue(CANARY_QUEUE, policy=Policy(max_length=0, overflow="drop-head")),
-        Queue(DLQ),
-        Queue(DLQ_STREAM, "stream", Policy(max_age_s=retention_s)),
+        Queue(DLQ, policy=Policy(max_bytes=dlq_max_mb << 20, overflow="reject-publish")),
+        dlq_stream(retention_s),
         Queue(CANCELLATIONS, "stream", Policy(max_age_s=7 * 24 * 3600, max_bytes=16 << 20)),
     )
     bindings = (
@@ -389,8 +414,12 @@ def fog_topology(
     work = replace(tier, max_length=work_max_length, max_bytes=work_max_mb << 20)
     site = Policy(max_length=1000, max_bytes=16 << 20, overflow="reject-publish", message_ttl_ms=60_000)
     calls = Policy(max_length=10_000, overflow="reject-publish", consumer_timeout_ms=tier.consumer_timeout_ms)
+    if drops_events:
+        events = QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head"))
+    else:
+        events = overflowing_family(EVENTS_PREFIX, Policy(), events_max_length)
     families = (
-        QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
+        events,
         QueueFamily(WORK_PREFIX, work),
         # These messages run no application code, so only lost connections could exhaust a delivery limit.
         QueueFamily(ACTORS_PREFIX, replace(work, delivery_limit=-1)),
@@ -400,6 +429,7 @@ def fog_topology(
         # A site repeats any request that has no reply, so these queues may lose messages.
         QueueFamily(SITE_INGRESS_PREFIX, replace(site, single_active_consumer=True)),
         QueueFamily(SITE_REPLIES_PREFIX, site),
+        QueueFamily(DLQ_COPY, Policy()),  # The policy lifts RabbitMQ's default delivery limit.
     )
 
     keys: dict[str, str] = {}
@@ -407,6 +437,16 @@ def fog_topology(
         for priority in PRIORITIES:
             keys[task_queue(priority, name, tiers[0])] = task_key(priority, name, tiers[0])
     return task_topology(TASKS, keys, tier) + Topology(exchanges, queues, bindings, families) + _retry_part()
+
+
+def dlq_stream(retention_s: int) -> Queue:
+    """Return the stream of dead letters. With a `retention_s` of 0, the broker never removes any of them."""
+    return Queue(DLQ_STREAM, "stream", Policy(max_age_s=retention_s or None))
+
+
+def overflowing_family(prefix: str, policy: Policy, length: int) -> QueueFamily:
+    """Return a family of event queues whose oldest events become dead letters when they exceed `length`."""
+    return QueueFamily(prefix, replace(policy, max_length=length + EVENTS_HEADROOM, overflow="reject-publish"), length)
 
 
 def task_topology(exchange: str, keys: Mapping[str, str], policy: Policy) -> Topology:

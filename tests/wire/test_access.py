@@ -80,7 +80,7 @@ def test_patterns_are_anchored_and_dots_are_escaped(role):
         for pattern in (may.configure, may.write, may.read):
             assert pattern == "^$" or (pattern.startswith("^(") and pattern.endswith(")$"))
             near = [changed for name in NAMES for changed in (f"x{name}", f"{name}x", name.replace(".", "x"))]
-            own = (*GRANTS[role].declares, *GRANTS[role].inspects)
+            own = (*GRANTS[role].declares, *GRANTS[role].inspects, *GRANTS[role].consumes)
             others = [name for name in near if name not in NAMES and not name.startswith(own)]
             assert role == "operator" or matched(pattern, others) == set()
 
@@ -92,7 +92,8 @@ def test_only_admin_can_use_default_exchange_or_create_system_queues():
             assert matched(may.configure) == set(NAMES)
         else:
             assert matched(may.write, ["amq.default"]) == set()  # RabbitMQ's name for the default exchange
-            assert matched(may.configure) == set()
+            # The reaper replaces the dead-letter stream to erase its records.
+            assert matched(may.configure) == ({"dlq.parked"} if role == "dlq-reaper" else set())
 
 
 def test_subscriber_can_create_event_queues_but_not_exchange():

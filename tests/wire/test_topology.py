@@ -89,7 +89,7 @@ QUEUES = {
     "results.pending": ("quorum", Policy(delivery_limit=-1)),
     "broker.canary": ("quorum", Policy(max_length=0, overflow="drop-head")),
     "metrics.node": ("quorum", Policy(max_length=100_000, overflow="drop-head", delivery_limit=-1)),
-    "dlq": ("quorum", Policy(delivery_limit=-1)),
+    "dlq": ("quorum", Policy(delivery_limit=-1, max_bytes=1 << 30, overflow="reject-publish")),
     "dlq.parked": ("stream", Policy(max_age_s=86_400)),
     "cancellations": ("stream", Policy(max_age_s=7 * 86_400, max_bytes=16 * 1024 * 1024)),
 }
@@ -120,8 +120,14 @@ def test_bindings_match_the_design():
     assert {(each.exchange, each.key, each.queue) for each in fog_topology().bindings} == BINDINGS
 
 
-def test_event_queues_drop_their_oldest_messages():
-    events, *_ = fog_topology(events_max_length=7).families
+def test_event_queues_reject_publishes_above_their_headroom():
+    topology = fog_topology(events_max_length=7)
+    assert topology.families[0].policy == Policy(max_length=25_007, overflow="reject-publish")
+    assert topology.overflow_at("events.audit.#") == 7
+
+
+def test_event_queues_can_drop_their_oldest_messages():
+    events, *_ = fog_topology(events_max_length=7, drops_events=True).families
     assert (events.prefix, events.policy) == ("events.", Policy(max_length=7, overflow="drop-head"))
     assert not any(each.name.startswith(events.prefix) for each in fog_topology().queues)
 

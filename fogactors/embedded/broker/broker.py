@@ -87,6 +87,7 @@ class MemoryBroker:
         """A function that returns the reason why a queue must reject a published message, or an empty string."""
         self.on_create: Callable[[MemoryQueue], None] = lambda _: None
         """A function that is called for each new queue."""
+        self.skips_delays = skip is not None
         self._timers = Timers(clock)
         self._pump = Pump()
         self._retry_s = dead_letter_retry_s
@@ -362,6 +363,10 @@ class MemoryBroker:
             self._log.add_downtime(stored for queue in queues for stored in queue.in_memory())
             for queue in queues:
                 self._pump.wake(queue)
+
+    def now(self) -> float:
+        """Return the time in seconds on the clock that measures delays."""
+        return self._timers.clock()
 
     def idle_s(self) -> float:
         """Return how many seconds a test clock may skip."""

@@ -170,6 +170,11 @@ class MemoryBus:
         self._require_connection()
         self._broker.declare(topology)
 
+    @property
+    def broker(self) -> MemoryBroker:
+        """The broker to which this client connects."""
+        return self._broker
+
     async def can_declare(self) -> bool:
         return self.is_open
 
@@ -222,3 +227,8 @@ class MemoryBus:
 def _unconfirmed(message: Message, reason: str) -> BusUnavailable:
     """Return the error for a message that was sent but not confirmed."""
     return BusUnavailable(f"{reason}; the message may have arrived", unsent=message, sent=True)
+
+
+def broker_of(bus: object) -> MemoryBroker | None:
+    """Return the broker of a `MemoryBus`, or `None` for any other bus."""
+    return bus.broker if isinstance(bus, MemoryBus) else None

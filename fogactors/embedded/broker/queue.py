@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -689,8 +690,10 @@ class MemoryQueue(MessageSource):
 
     def _check_length(self) -> None:
         limit = self._policy.max_length
-        if limit is None:
+        if limit is None and (self._policy.max_bytes is None or self._policy.overflow != "reject-publish"):
             return
+        if limit is None:
+            limit = sys.maxsize
         length = len(self._ready) + self.stalled
         if self._policy.overflow == "reject-publish":
             # Like a RabbitMQ quorum queue, accept one message over the limit, then reject publishes until the length

@@ -48,6 +48,7 @@ from fogactors.embedded.journal.records import (
 from fogactors.embedded.journal.salvage import Loss
 from fogactors.errors import StoreUnavailable
 from fogactors.util.timeline import UNSAVED_S, SavedTimeline, Timeline
+from fogactors.wire.topology import DLQ_STREAM
 
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
@@ -524,6 +525,15 @@ class Journal:
         must_sync = any(commit.must_sync for commit in commits)
         if is_due or not self._redo.append(changes, sync=must_sync):
             self._apply()
+        if DLQ_STREAM in changes.emptied:
+            self._erase_logs()
+
+    def _erase_logs(self) -> None:
+        """Remove the copies of deleted records from both logs, so that purged dead letters leave the disk."""
+        with suppress(OSError):
+            self._redo.erase()
+        with suppress(sqlite3.OperationalError):  # The disk may be full.
+            self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def _apply(self) -> None:
         """Write the unapplied changes to the database in one transaction, and restart the redo log."""

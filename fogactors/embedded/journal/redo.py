@@ -67,6 +67,11 @@ class RedoLog:
         self.size = 0
         self.synced = 0
 
+    def erase(self) -> None:
+        """Delete the file, which still contains the frames of earlier salts. Call this right after `restart`."""
+        self._is_created = False
+        self.path.unlink(missing_ok=True)
+
     def append(self, changes: Changes, *, sync: bool) -> bool:
         """Write a frame. Return `False` if the log is full or not writable; the caller must then restart it."""
         if self._salt is None:

@@ -6,7 +6,8 @@ reaper detects that they have already been applied.
 
 When the index reaches its share of the store's memory, indexing pauses. The rest of the stream may contain updates that
 the index has lost, so a second consumer, the *lookahead*, continues to read them. Otherwise, a rebuilt index would list
-dead letters that have already been replayed or purged.
+dead letters that have already been replayed or purged. The lookahead also finds the new offsets of the indexed dead
+letters after a compaction.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections import deque
 from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Final
 
 import anyio
@@ -24,16 +25,25 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
-from fogactors.errors import ActorError, BusError, StoreError, StoreFull, WireError
+from fogactors.errors import ActorError, BusError, QueueMissing, StoreError, StoreFull
+from fogactors.features.deadletters.compaction import is_compacting
 from fogactors.features.deadletters.policy import DlqConfig
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
-from fogactors.features.deadletters.stream import UPDATE_TYPE, entry_of, mark_purged, publish_update, stream_offset
+from fogactors.features.deadletters.stream import (
+    MARKER_TYPE,
+    decode_record,
+    entry_of,
+    expiry_cutoff,
+    mark_purged,
+    publish_update,
+    stream_offset,
+    try_decode_record,
+)
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryWriter
-from fogactors.wire.codec import decode
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM
 
@@ -173,6 +183,9 @@ class DLQIndexer(Actor[IndexerMessage]):
                 await self._dispatch(message)
             except StoreError as error:
                 self._outage.update(str(error))
+            except QueueMissing:
+                if not await is_compacting(self._bus):  # Otherwise, the next check opens the new stream.
+                    raise
 
     async def _dispatch(self, message: IndexerMessage) -> None:
         match message:
@@ -287,11 +300,12 @@ class DLQIndexer(Actor[IndexerMessage]):
 
     def _read(self, delivery: Delivery) -> DeadLetterEntry | DeadLetterUpdate | None:
         """Decode a record for the index. An unreadable record is skipped, so that it does not block later ones."""
+        if delivery.type == MARKER_TYPE:
+            return None
         offset = stream_offset(delivery)
         try:
-            if delivery.type == UPDATE_TYPE:
-                return decode(delivery.body, DeadLetterUpdate, delivery.content_type)
-            return entry_of(decode(delivery.body, DeadLetter, delivery.content_type), offset)
+            record = decode_record(delivery)
+            return entry_of(record, offset) if isinstance(record, DeadLetter) else record
         except Exception as error:
             self._skipped += 1
             self.ctx.emit(
@@ -375,14 +389,18 @@ class DLQIndexer(Actor[IndexerMessage]):
         if lookahead is None:
             return
         # Limit the work per message, so that a long stream does not delay the other messages.
-        for delivery in list(lookahead.waiting):
-            if delivery.type == UPDATE_TYPE:
-                with suppress(WireError):  # `_read` reports the record later.
-                    update = decode(delivery.body, DeadLetterUpdate, delivery.content_type)
-                    lookahead.remember(update)
-                    entry = await self._call_store(self._index.get(update.id))
-                    if entry is not None:
-                        await self._call_store(self._index.mark(update))
+        records = [(delivery, try_decode_record(delivery)) for delivery in lookahead.waiting]
+        entries = [
+            entry_of(record, stream_offset(delivery)) for delivery, record in records if isinstance(record, DeadLetter)
+        ]
+        if entries:
+            await self._call_store(self._index.relocate(entries))
+        for delivery, record in records:  # `_read` reports an unreadable record later.
+            if isinstance(record, DeadLetterUpdate):
+                lookahead.remember(record)
+                entry = await self._call_store(self._index.get(record.id))
+                if entry is not None:
+                    await self._call_store(self._index.mark(record))
             lookahead.offset = stream_offset(lookahead.waiting.popleft())
             await delivery.ack()
         if lookahead.waiting:
@@ -399,21 +417,24 @@ class DLQIndexer(Actor[IndexerMessage]):
     async def _sweep(self) -> None:
         """Remove expired dead letters from the index.
 
-        A dead letter expires when the stream discards it, or when the retention period for its failure reason ends.
+        A dead letter expires only if a retention period is set, for all dead letters or for its failure reason.
         Any that cannot be removed in time are left for the next sweep. Raises `StoreError`.
         """
         now = self._now()
-        epochs = self._store.clock.epochs
-        if epochs is not None:  # Time that the clock has skipped is not retention time.
-            now -= timedelta(seconds=epochs.skipped_since(now.timestamp() - epochs.offset - self._dlq.retention_s))
-        await self._call_store(self._index.sweep(now - timedelta(seconds=self._dlq.retention_s)))
+        if self._dlq.retention_s:
+            await self._call_store(self._index.sweep(expiry_cutoff(self._store, now, self._dlq.retention_s)))
 
-        if not any(policy.retention_s for policy in self._dlq.policies.values()):
+        cutoffs = {
+            reason: expiry_cutoff(self._store, now, policy.retention_s)
+            for reason, policy in self._dlq.policies.items()
+            if policy.retention_s
+        }
+        if not cutoffs:
             return
         with anyio.move_on_after(SWEEP_TIMEOUT_S), suppress(BusError):
             expired: list[DeadLetterEntry] = []
             async for batch in self._index.scan():
-                expired += [entry for entry in batch if self._dlq.policy(entry.reason).purges(entry, now)]
+                expired += [entry for entry in batch if entry.reason in cutoffs and entry.last <= cutoffs[entry.reason]]
             for entry in expired:
                 update = DeadLetterUpdate(
                     id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
 from typing import Annotated, Final, get_args
 
 from msgspec import Meta, Struct
 
-from fogactors.features.deadletters.store import DeadLetterEntry
 from fogactors.util.ranges import YEAR_S, Delay
 from fogactors.wire.messages import DeadLetter, Reason
-from fogactors.wire.topology import DLQ_RETENTION_S
+from fogactors.wire.topology import DLQ_MAX_MB, DLQ_RETENTION_S
+
+ERASE_AFTER_S: Final = 12 * 3600.0
 
 
 class DlqPolicy(Struct, frozen=True, kw_only=True):
@@ -19,7 +19,7 @@ class DlqPolicy(Struct, frozen=True, kw_only=True):
     Attributes:
         replay_after_s: Seconds before a task is replayed, or 0 to disable automatic replays.
         max_replays: The maximum number of times that a task is replayed.
-        retention_s: Seconds before a dead letter is purged, or 0 to keep it until it expires from the stream.
+        retention_s: Seconds before a dead letter is purged, or 0 to apply only `DlqConfig.retention_s`.
     """
 
     replay_after_s: Delay = 0.0
@@ -29,9 +29,6 @@ class DlqPolicy(Struct, frozen=True, kw_only=True):
     def replays(self, dead_letter: DeadLetter) -> bool:
         return self.replay_after_s > 0 and dead_letter.generation < self.max_replays
 
-    def purges(self, entry: DeadLetterEntry, now: datetime) -> bool:
-        return self.retention_s > 0 and now - entry.last >= timedelta(seconds=self.retention_s)
-
 
 _KEEP: Final = DlqPolicy()
 
@@ -39,10 +36,15 @@ _KEEP: Final = DlqPolicy()
 class DlqConfig(Struct, frozen=True, kw_only=True):
     """The settings in the `[dlq]` section.
 
-    They specify how long dead letters are retained, in whole seconds, and the policy for each failure reason.
+    The other attributes are the policies for the failure reasons.
+
+    Attributes:
+        retention_s: Whole seconds after which a dead letter expires, or 0 to keep it until it is handled.
+        max_mb: The budget for unhandled dead letters, in MiB.
     """
 
-    retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = DLQ_RETENTION_S
+    retention_s: Annotated[int, Meta(ge=0, le=int(YEAR_S))] = 0
+    max_mb: Annotated[int, Meta(ge=1, le=1 << 20)] = DLQ_MAX_MB
     failed: DlqPolicy = _KEEP
     time_limit: DlqPolicy = _KEEP
     memory_limit: DlqPolicy = _KEEP
@@ -53,6 +55,21 @@ class DlqConfig(Struct, frozen=True, kw_only=True):
     malformed: DlqPolicy = _KEEP
     rejected: DlqPolicy = _KEEP
     unrecorded: DlqPolicy = _KEEP
+
+    @property
+    def max_bytes(self) -> int:
+        return self.max_mb << 20
+
+    @property
+    def replayed_retention_s(self) -> float:
+        """The time in seconds for which a dead letter is kept after its replay."""
+        return self.retention_s or DLQ_RETENTION_S
+
+    @property
+    def erase_after_s(self) -> float:
+        """The time in seconds from a purge to the erasure of the body. It is at most the shortest retention period."""
+        periods = [self.retention_s, *(policy.retention_s for policy in self.policies.values())]
+        return min([ERASE_AFTER_S, *filter(None, periods)])
 
     @property
     def policies(self) -> dict[Reason, DlqPolicy]:

@@ -13,13 +13,13 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fogactors.bus import Message
-from fogactors.errors import FogError
+from fogactors.errors import FogError, WireError
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.tasks.client.hooks import ResultHooks
 from fogactors.tasks.deadletter import try_decode_task
 from fogactors.tasks.retry import step_for
-from fogactors.wire.codec import amend
-from fogactors.wire.messages import DeadLetter, TaskMessage
+from fogactors.wire.codec import amend, decode
+from fogactors.wire.messages import DeadLetter, EventMessage, TaskMessage
 from fogactors.wire.topology import RETRY_STEPS_S, TASKS, due_queue, retry_exchange
 from fogactors.wire.work import work_delay_queue
 
@@ -36,15 +36,15 @@ class Replay(Struct, frozen=True):
 
     @property
     def is_task(self) -> bool:
-        """Return whether the message is a task. Only tasks have a generation number that counts replays."""
+        """Return whether the message is a task."""
         return self.message.type == _TASK
 
 
 def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, now: datetime | None = None) -> Replay:
-    """Build the message that replays a dead letter. For a task, the generation number is incremented.
+    """Build the message that replays a dead letter. For a task or an event, the generation number is incremented.
 
     The task's attempt count is reset and its deadline is removed. All other fields are preserved, including any that a
-    newer version added. A message that is not a task is published unchanged.
+    newer version added. Any other message is published unchanged.
 
     Args:
         dead_letter: The dead letter to replay.
@@ -85,6 +85,8 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "wait_s": rest_s or None,
         }
         body = amend(body, changes, dead_letter.content_type)
+    elif _is_event(dead_letter):
+        body = amend(body, {"generation": dead_letter.generation + 1}, dead_letter.content_type)
 
     message = Message(
         body,
@@ -95,6 +97,14 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     if task is not None and not_before is None and origin.startswith(_TASK_QUEUES):
         return Replay(TASKS, origin.removeprefix(_TASK_QUEUES), message)
     return delayed(message, task, origin, rest_s)
+
+
+def _is_event(dead_letter: DeadLetter) -> bool:
+    try:
+        decode(dead_letter.body, EventMessage, dead_letter.content_type)
+    except WireError:
+        return False
+    return True
 
 
 def delayed(message: Message, task: TaskMessage | None, queue: str, delay_s: float) -> Replay:

@@ -14,13 +14,16 @@ Every script takes all of `KEYS`, in this order:
 5. `position`: The stream offset up to which all records have been applied.
 6. `last`: That offset and the checksum of its record. A recreated stream reuses offsets, but for different records.
 
+The key `usage` is not part of the index. It holds the JSON of a `DeadLetterUsage`.
+
 Each script processes a bounded batch, so that it does not block the store for long.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import datetime
+from itertools import batched, chain
 from typing import Any, Final
 
 from msgspec import Struct
@@ -46,6 +49,20 @@ SWEEP_BATCH: Final = 500
 
 _PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream after a restart.
 KEYS: Final = [_PREFIX + name for name in ("letters", "order", "fates", "ages", "position", "last")]
+USAGE: Final = _PREFIX + "usage"
+HIGH_USAGE: Final = 0.5
+"""The used share of the budget at which `fogactors status` reports a problem."""
+
+
+class DeadLetterUsage(Struct, frozen=True):
+    """The bytes that unhandled dead letters use, and their budget, according to the reaper."""
+
+    used: int
+    budget: int
+
+    @property
+    def is_high(self) -> bool:
+        return self.used >= HIGH_USAGE * self.budget
 
 
 class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
@@ -104,6 +121,10 @@ _GET: Final = LuaScript("deadletters/get")
 _PAGE: Final = LuaScript("deadletters/page")
 _DUE: Final = LuaScript("deadletters/due")
 _FORGET: Final = LuaScript("deadletters/forget")
+_HIGHEST: Final = LuaScript("deadletters/highest")
+_ERASE: Final = LuaScript("deadletters/erase")
+_RELOCATE: Final = LuaScript("deadletters/relocate")
+_REWIND: Final = LuaScript("deadletters/rewind")
 
 
 class DeadLetterIndex(FeatureStore):
@@ -115,6 +136,11 @@ class DeadLetterIndex(FeatureStore):
     async def position(self) -> int | None:
         """Return the stream offset up to which all records have been applied, or `None` if the index is empty."""
         return await self._run("read the dead-letter index position", _POSITION)
+
+    async def highest_offset(self) -> int | None:
+        """Return the highest offset of any entry, or `None` if there are no entries."""
+        offset = await self._run("read the highest dead-letter offset", _HIGHEST)
+        return None if offset is None else int(min(float(offset), 2**63))
 
     async def checksum(self, offset: int) -> str:
         """Return the checksum of the last applied record, or an empty string if that record is not at `offset`."""
@@ -202,6 +228,32 @@ class DeadLetterIndex(FeatureStore):
                 return swept
             swept += entries
             await self._run("sweep dead letters", _FORGET, before_us=_us(before), ids=ids)
+
+    async def erase(self, generations: Mapping[str, int]) -> None:
+        """Delete the entry and the update of each ID, unless either has a newer generation than the given one."""
+        for batch in batched(generations.items(), SWEEP_BATCH, strict=False):
+            await self._run("erase dead letters", _ERASE, items=list(chain.from_iterable(batch)))
+
+    async def relocate(self, entries: Sequence[DeadLetterEntry]) -> None:
+        """Update the offsets of those entries that are already in the index. A full index also accepts this."""
+        items = [item for entry in entries for item in (entry.id, entry.generation, entry.revision, entry.offset)]
+        await self._run("relocate dead letters", _RELOCATE, items=items)
+
+    async def rewind(self) -> None:
+        """Forget the position, so that the indexer reads the stream again. The entries are kept."""
+        await self._run("rewind the dead-letter index", _REWIND)
+
+    async def save_usage(self, usage: DeadLetterUsage) -> None:
+        """Save the usage of the dead-letter budget."""
+        await self.transport.command("save the dead-letter usage", "SET", USAGE, encode(usage), durable=False)
+
+    async def usage(self) -> DeadLetterUsage | None:
+        """Return the usage of the dead-letter budget, or `None` if it is unknown."""
+        body = await self.transport.command("read the dead-letter usage", "GET", USAGE, durable=False)
+        try:
+            return None if body is None else decode(body, DeadLetterUsage)
+        except WireError:
+            return None
 
 
 def _script_args(record: DeadLetterEntry | DeadLetterUpdate) -> tuple[Any, ...]:

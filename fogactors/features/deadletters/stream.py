@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import datetime, timedelta
 from typing import Final
 
 from fogactors.bus import Message
 from fogactors.bus.base import Bus, Delivery
-from fogactors.errors import BusUnavailable
+from fogactors.errors import BusUnavailable, WireError
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.steps.store import StepStore
 from fogactors.store import Store
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY
 from fogactors.wire.calls import brief
-from fogactors.wire.codec import encode
+from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM
 
 UPDATE_TYPE: Final = "dead_letter_fate"
 """The AMQP `type` of a `DeadLetterUpdate` message. In the stream, an update follows the dead letter it refers to."""
+MARKER_TYPE: Final = "dead_letter_marker"
+"""The AMQP `type` of a record that only marks a position during a compaction."""
 ERROR_LIMIT: Final = 300
 """The maximum length of an error message in the dead-letter index, in characters.
 
@@ -39,6 +43,27 @@ async def mark_purged(store: Store, update: DeadLetterUpdate, result_ttl_s: floa
     # A task that has been replayed may be running, in which case it still needs its steps.
     if entry.state == "parked" and entry.generation == update.generation:
         await StepStore(store).expire(entry.task_id, result_ttl_s)
+
+
+def expiry_cutoff(store: Store, now: datetime, retention_s: float) -> datetime:
+    """Return the time before which dead letters have expired. Time that the clock has skipped does not count."""
+    epochs = store.clock.epochs
+    skipped_s = 0.0 if epochs is None else epochs.skipped_since(now.timestamp() - epochs.offset - retention_s)
+    return now - timedelta(seconds=retention_s + skipped_s)
+
+
+def decode_record(delivery: Delivery) -> DeadLetter | DeadLetterUpdate:
+    """Decode a record of the dead-letter stream. Raises `WireError`."""
+    if delivery.type == UPDATE_TYPE:
+        return decode(delivery.body, DeadLetterUpdate, delivery.content_type)
+    return decode(delivery.body, DeadLetter, delivery.content_type)
+
+
+def try_decode_record(delivery: Delivery) -> DeadLetter | DeadLetterUpdate | None:
+    """Decode a record of the dead-letter stream, or return `None` if it is unreadable."""
+    with suppress(WireError):
+        return decode_record(delivery)
+    return None
 
 
 def entry_of(dead_letter: DeadLetter, offset: int) -> DeadLetterEntry:

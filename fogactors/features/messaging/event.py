@@ -10,13 +10,15 @@ from typing import Any, Final
 
 from msgspec import Raw
 
+from fogactors.bus.base import Delivery
 from fogactors.errors import ConfigError, WireError
 from fogactors.util.clock import utc_now
 from fogactors.util.entropy import random_hex, random_uuid
 from fogactors.util.tracing import causation_id
 from fogactors.util.tracing import correlation_id as current_correlation
 from fogactors.wire.calls import BAD_VALUE, reason, to_json
-from fogactors.wire.messages import EventMessage
+from fogactors.wire.codec import amend
+from fogactors.wire.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.wire.topology import EVENTS_PREFIX
 
 _TYPE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
@@ -147,3 +149,29 @@ def create_event(
         except BAD_VALUE as error:
             raise WireError(f"event {event_type}: the data is not JSON serializable: {reason(error)}") from error
     return wire
+
+
+def dead_letter_of(
+    delivery: Delivery, event: EventMessage, reason: Reason, error: ErrorInfo, *, worker: str, at: datetime
+) -> DeadLetter:
+    """Return the dead letter for a group's copy of an event."""
+    # A replay resets the attempt count and the waiting time.
+    reset: dict[str, Any] = {"attempt": 1, "unknown_s": 0}
+    if event.delay is not None:
+        reset["delay"] = None
+    return DeadLetter(
+        id=f"{event.event_id}@{delivery.queue}",  # Each group gets a separate dead letter.
+        reason=reason,
+        body=amend(delivery.body, reset, delivery.content_type),
+        content_type=delivery.content_type,
+        error=error,
+        name=event.event_type,
+        generation=event.generation,
+        attempts=event.attempt,
+        worker=worker,
+        origin=delivery.queue,
+        first=event.timestamp,
+        last=at,
+        correlation_id=event.correlation_id,
+        traceparent=event.traceparent,
+    )

@@ -6,10 +6,10 @@ For example::
         await bus.subscribe("fabrication.print.#", audit, group="audit")
         await bus.publish("fabrication.print.started", {"job_id": "print_123"})
 
-Publishers do not know about their subscribers, and a slow subscriber does not slow them down. A subscription with a
-group uses a durable queue, which keeps events while none of the group's processes is running. Each group receives every
-matching event, and its processes share those events. A subscription without a group receives only the events that are
-published while it is active.
+Publishers do not know about their subscribers, and are affected only if a group's queue stays full. A subscription with
+a group uses a durable queue, which keeps events while none of the group's processes is running. Each group receives
+every matching event, and its processes share those events. A subscription without a group receives only the events that
+are published while it is active.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import anyio
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, Message
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
-from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported
+from fogactors.errors import ActorError, ConfigError, NoSuchChild, QueueFull, SpecError, StoreError, StoreUnsupported
 from fogactors.features.messaging.event import (
     Event,
     check_group,
@@ -36,6 +36,7 @@ from fogactors.features.messaging.event import (
     event_of,
     group_queue,
 )
+from fogactors.features.messaging.groups import RejectionAdvisor
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.features.messaging.subscriber import Deduplicator, Subscription, child
 from fogactors.store.connect import close_store, create_store
@@ -175,6 +176,8 @@ class EventBus(Connected, EventBusOptions):
         if self._store is not None and session is not self.broker:
             session.payloads = Payloads(self._store, timings=timings)
         await session.require_exchanges(self.exchange)
+        shared_store = None if session.payloads is None else session.payloads.store
+        self._advisor = RejectionAdvisor(session.bus, self._store or shared_store)
         return session
 
     async def _close(self) -> None:
@@ -227,7 +230,8 @@ class EventBus(Connected, EventBusOptions):
             ConfigError: The event type is invalid.
             WireError: The data is not JSON serializable.
             BusUnavailable: The broker is unavailable. It may still have received the event.
-            QueueFull: The broker rejected the event because a queue is full.
+            QueueFull: The broker rejected the event because a group's queue is full. The other groups have received
+                it, so pass the same `event_id` when you retry.
             MessageTooLarge: The message exceeds `max_body` or the broker's size limit.
         """
         wire = create_event(self.source, event_type, data, event_id, correlation_id)
@@ -243,7 +247,11 @@ class EventBus(Connected, EventBusOptions):
         timeout = self.publish_timeout_s if timeout is None else to_seconds(timeout)
         await self.session.attach(event, "data", event_holder(event.event_id))
         message = Message(encode(event), type="event", correlation_id=event.correlation_id)
-        await self.session.publish(self.exchange, event.event_type, message, mandatory=False, timeout=timeout)
+        try:
+            await self.session.publish(self.exchange, event.event_type, message, mandatory=False, timeout=timeout)
+        except QueueFull as error:
+            advice = await self._advisor.advice(event.event_type)
+            raise QueueFull(f"{error}; {advice}", unsent=error.unsent) from error
 
     async def subscribe[T](
         self,
@@ -271,8 +279,7 @@ class EventBus(Connected, EventBusOptions):
             queue: The name of an existing queue to consume instead. It must already be declared and bound.
             data_type: The type of the event's data. Defaults to the type in the handler's annotation, such as
                 `Event[PrintStarted]`.
-            retry: The retry policy for a handler that raises an exception. Delays are rounded down to a power of four
-                (1, 4, 16 seconds and so on). Defaults to `EVENT_RETRY`.
+            retry: The retry policy for a handler that raises an exception. Defaults to `EVENT_RETRY`.
             concurrency: The number of events to handle concurrently. With the default of 1, events are handled in
                 order, except for retries.
             prefetch: The maximum number of events that this process holds, including those being handled. Defaults to

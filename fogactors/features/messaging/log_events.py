@@ -14,7 +14,9 @@ from fogactors.tasks.events import MessageEvent
 
 
 class EventGroupFull(Struct, frozen=True, kw_only=True):
-    """A subscription's queue is full, so the broker is dropping its oldest events.
+    """A subscription's queue is full.
+
+    The oldest events of a group become dead letters by default. Without a group, they are dropped.
 
     To limit log volume, this warning is emitted only when `total` reaches a power of two (1, 2, 4, 8 and so on).
 

@@ -6,6 +6,7 @@ Each event is settled exactly once, as follows:
 - If the event was already handled, it is counted as a duplicate and acknowledged.
 - If the handler raises an exception or times out, the event is published to a delay queue that returns it to this group
   only, and is then acknowledged. After the last attempt, it is dead-lettered.
+- If a retry arrives before it is due, it is delayed again. It waits in this process for the last fraction of a second.
 - If the data does not match the handler, the event is delayed so that another process in the group can take it. It is
   dead-lettered after `unknown_for_s`.
 - If the message is malformed, it is dead-lettered immediately.
@@ -35,15 +36,16 @@ from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.core import ChildSpec
 from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
 from fogactors.features.messaging.consumer import ConcurrentConsumer
-from fogactors.features.messaging.event import Event, event_of
+from fogactors.features.messaging.event import Event, dead_letter_of, event_of
+from fogactors.features.messaging.groups import hold_files
 from fogactors.features.messaging.log_events import EventGroupFull
+from fogactors.features.messaging.retry_clock import RetryClock
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.declaration import Declaration
 from fogactors.tasks.events import MessageDeadLettered, MessageRetried, MessageUnknown
 from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
-from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.local import private_directory
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.retries import PERMANENT
@@ -310,8 +312,11 @@ class Subscription:
 class Subscriber(ConcurrentConsumer):
     """The actor that consumes a subscription's queue for the lifetime of one connection."""
 
-    def __init__(self, bus: Bus, spec: Subscription, declaration: Declaration | None, drain_s: float) -> None:
+    def __init__(
+        self, bus: Bus, spec: Subscription, declaration: Declaration | None, drain_s: float, clock: RetryClock
+    ) -> None:
         super().__init__(bus, drain_s)
+        self._clock = clock
         self._event_bus = spec.bus
         self._spec = spec
         self._queue = spec.queue
@@ -387,6 +392,8 @@ class Subscriber(ConcurrentConsumer):
             if failed >= RECYCLE_AFTER and 0 < survived < MAX_SURVIVED:
                 await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
                 return
+            if not await self._wait_until_due(delivery):
+                return
             if failed < SUSPECT:
                 async with self._slots:
                     await self._handle(delivery, start_by)
@@ -398,6 +405,23 @@ class Subscriber(ConcurrentConsumer):
                 await self._handle(delivery, start_by)
         except BusError:
             pass  # The connection was lost, so the broker will redeliver the event.
+
+    async def _wait_until_due(self, delivery: Delivery) -> bool:
+        """Wait until a retry is due. Return false if it has been delayed again instead."""
+        if not self._is_durable or b"not_before" not in delivery.body:  # Avoid decoding every event twice.
+            return True
+        try:
+            wire = decode(delivery.body, EventMessage, delivery.content_type)
+        except WireError:
+            return True
+        rest_s = 0.0 if wire.delay is None else self._clock.rest_s(wire.delay)
+        if rest_s <= 0:
+            return True
+        if self._clock.can_hold(rest_s):
+            await anyio.sleep(rest_s)
+            return True
+        await self._retry_later(delivery, wire, rest_s, wire.attempt)
+        return False
 
     async def _handle(self, delivery: Delivery, start_by: float) -> None:
         """Handle an event and settle its delivery. Raises `BusError` if the delivery cannot be settled."""
@@ -411,13 +435,15 @@ class Subscriber(ConcurrentConsumer):
         except WireError:
             await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._event_bus.source))
             return
+        await self._handle_or_reject(delivery, wire, start_by)
+
+    async def _handle_or_reject(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         try:
             await self._handle_once(delivery, wire, start_by)
         except BusError:
             raise
         except Exception as error:  # An internal error fails this event but must not stop the subscription.
             await self._reject(delivery, unhandled(delivery, error, utc_now(), self._event_bus.source))
-        return
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         while wire.event_id in self._in_progress:
@@ -497,7 +523,7 @@ class Subscriber(ConcurrentConsumer):
             if failure is None:
                 raise
             try:
-                await self._retry_or_fail(delivery, wire, failure, interceptor)
+                await self._retry_or_fail(delivery, wire, failure, interceptor, start_by)
                 return
             finally:
                 del failure  # Break the reference cycle between the exception and this frame.
@@ -515,7 +541,12 @@ class Subscriber(ConcurrentConsumer):
             await delivery.ack()
 
     async def _retry_or_fail(
-        self, delivery: Delivery, wire: EventMessage, error: BaseException, interceptor: Interceptor | None
+        self,
+        delivery: Delivery,
+        wire: EventMessage,
+        error: BaseException,
+        interceptor: Interceptor | None,
+        start_by: float,
     ) -> None:
         wait_s = delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)
         if wait_s is None:
@@ -525,11 +556,13 @@ class Subscriber(ConcurrentConsumer):
 
         if interceptor is not None:
             await interceptor.report(error_info(error), reason_of(type(error).__name__), is_final=False)
-        if self._is_durable:
-            wait_s = step_for(wait_s, RETRY_STEPS_S)
-            await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
+        retry = replace(wire, attempt=wire.attempt + 1)
+        if not self._is_durable:
+            self.start_job(self._retry_here, delivery, retry, wait_s)
+        elif self._clock.can_hold(wait_s) and not delivery.delivery_count:  # A suspect event must run in isolation.
+            self.start_job(self._retry_soon, delivery, retry, wait_s, start_by)
         else:
-            self.start_job(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
+            await self._retry_later(delivery, wire, wait_s, retry.attempt)
         self._report_retry(wire, error, wait_s)
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
@@ -575,10 +608,27 @@ class Subscriber(ConcurrentConsumer):
         )
 
     async def _retry_later(
-        self, delivery: Delivery, wire: EventMessage, step: int, attempt: int, unknown_s: float = 0
+        self, delivery: Delivery, wire: EventMessage, wait_s: float, attempt: int, unknown_s: float = 0
     ) -> None:
-        body = amend(delivery.body, {"attempt": attempt, "unknown_s": unknown_s}, delivery.content_type)
-        await self._delay(delivery, body, wire.correlation_id, step)
+        """Replace a delivery with a message that is handled after at least `wait_s` seconds."""
+        step = step_for(wait_s, RETRY_STEPS_S)
+        changes: dict[str, Any] = {"attempt": attempt, "unknown_s": unknown_s}
+        if wait_s > step:
+            changes["delay"] = self._clock.delay(wait_s, step)
+        elif wire.delay is not None:
+            changes["delay"] = None
+        await self._delay(delivery, amend(delivery.body, changes, delivery.content_type), wire.correlation_id, step)
+
+    async def _retry_soon(self, delivery: Delivery, wire: EventMessage, wait_s: float, start_by: float) -> None:
+        """Hold a delivery for a retry whose delay is shorter than that of any delay queue."""
+        with self.waiting():
+            await anyio.sleep(wait_s)
+        with suppress(BusError):  # The connection was lost, so the broker will redeliver the event.
+            async with self._slots:
+                if self.is_stopping or loop_time() > start_by:
+                    await self._retry_later(delivery, wire, wait_s, wire.attempt)
+                else:
+                    await self._handle_or_reject(delivery, wire, start_by)
 
     async def _delay(self, delivery: Delivery, body: bytes, correlation_id: str | None, step: int) -> None:
         """Replace a delivery with a message that returns to the queue after `step` seconds."""
@@ -617,25 +667,10 @@ class Subscriber(ConcurrentConsumer):
         if interceptor is not None:
             await interceptor.report(error, reason, is_final=True)
 
-        dead_letter = DeadLetter(
-            id=f"{wire.event_id}@{self._queue}",  # Each group gets a separate dead letter.
-            reason=reason,
-            # A replay resets the attempt count and the waiting time.
-            body=amend(delivery.body, {"attempt": 1, "unknown_s": 0}, delivery.content_type),
-            content_type=delivery.content_type,
-            error=error,
-            name=wire.event_type,
-            attempts=wire.attempt,
-            worker=self._event_bus.source,
-            origin=self._queue,
-            first=wire.timestamp,
-            last=utc_now(),
-            correlation_id=wire.correlation_id,
-            traceparent=wire.traceparent,
-        )
+        dead_letter = dead_letter_of(delivery, wire, reason, error, worker=self._event_bus.source, at=utc_now())
         payloads = self._event_bus.session.payloads
-        if self._is_durable and payloads is not None and has_references(wire.data):
-            await payloads.renew(payloads.known_references(wire.data), Holder(dead_letter.id, "dead", ttl_s=0))
+        if self._is_durable and payloads is not None:
+            await hold_files(payloads, wire, dead_letter)
         await self._dead_letter(delivery, dead_letter, wire.event_id, wire.event_type)
 
     async def _dead_letter(self, delivery: Delivery, dead_letter: DeadLetter, event_id: str, event_type: str) -> None:
@@ -680,9 +715,12 @@ def child(spec: Subscription, store: Store | None) -> ChildSpec:
         binding = Binding(spec.bus.exchange, spec.pattern, spec.queue)
         declaration = session.declaration(Topology(queues=(Queue(spec.queue),), bindings=(binding,)), store)
     drain_s = session.timings.event_drain_s
+    if store is None and session.payloads is not None:
+        store = session.payloads.store
+    clock = RetryClock(session.bus, store)
     return ChildSpec(
         id=spec.id,
-        factory=lambda: Subscriber(session.bus, spec, declaration, drain_s),
+        factory=lambda: Subscriber(session.bus, spec, declaration, drain_s, clock),
         start_s=15.0,
         shutdown_s=drain_s + CLOSE_S,
         mailbox=2 * spec.prefetch + 16,

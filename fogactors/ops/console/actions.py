@@ -336,7 +336,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
         args = with_values(form.get("args", "").encode(), bytes(task.args), task.binary)
         args = monitor.redactor.restored(task.name, args, bytes(task.args))
         by_name = msgspec.json.decode(args, type=dict[str, Raw])
-        new = edited(dead_letter, msgspec.json.format(args, indent=-1))
+        new = edited(dead_letter, msgspec.json.format(args, indent=-1), keep_steps=bool(form.get("keep_steps")))
     except BAD_VALUE as error:
         raise ConfigError(f"invalid arguments: {reason(error)}") from None
     matches = [signature for signature in signatures.values() if signature.name == task.name]

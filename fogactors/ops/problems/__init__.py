@@ -46,6 +46,7 @@ _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
     queues.check_consumer_timeout: "queues",
     features.check_actors: "actors",
     features.check_schedules: "schedules",
+    features.check_dead_letter_budget: "dead_letters",
     queues.check_reaper: "queues",
     features.check_dead_letters: "dead_letters",
     nodes.check_clocks: "nodes",

@@ -47,6 +47,7 @@ CriticalCode = Literal[
     "no_worker",
     "no_eligible_worker",
     "queue_full",
+    "dead_letters_full",
     # Durable actors and schedules
     "actors_stalled",
     # Edge sites
@@ -101,6 +102,7 @@ WarningCode = Literal[
     "results_pending",
     "no_reaper",
     "dead_letters_pending",
+    "dead_letters_half_full",
     "dead_letters",
     # Durable actors and schedules
     "actors_slow",

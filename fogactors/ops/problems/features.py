@@ -9,7 +9,7 @@ from fogactors.features.actors.store import is_outbox
 from fogactors.ops.actors import ActorSummary
 from fogactors.ops.formats import count_of, is_or_are, span
 from fogactors.ops.problems.codes import Problem, service_command
-from fogactors.ops.status import SystemStatus
+from fogactors.ops.status import MIB, SystemStatus
 
 
 def check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -83,6 +83,20 @@ def check_schedules(snapshot: SystemStatus) -> Iterator[Problem]:
             "Its runs will be late or will fail. During a deploy, this can resolve itself when the old workers stop.",
             "fogactors schedule list",
         )
+
+
+def check_dead_letter_budget(snapshot: SystemStatus) -> Iterator[Problem]:
+    usage = snapshot.dead_letter_usage
+    if usage is None or not usage.is_high:
+        return
+    summary = f"dead letters use {usage.used / MIB:,.1f} MiB of their budget of {usage.budget // MIB:,} MiB"
+    fix = "fogactors dlq list    (then replay or purge them, or raise [dlq] max_mb)"
+    if usage.used >= usage.budget:
+        impact = "New dead letters wait in the queue dlq. Once that is full too, failing work blocks its queue."
+        yield Problem("dead_letters_full", summary, impact, fix)
+    else:
+        impact = "Full event queues now reject publishes. Once the budget is used up, new dead letters are not listed."
+        yield Problem("dead_letters_half_full", summary, impact, fix)
 
 
 def check_dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:

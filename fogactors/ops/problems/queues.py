@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from difflib import get_close_matches
 
+from fogactors.features.messaging.groups import removal_command
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import count_of, is_or_are
 from fogactors.ops.nodes import condition_of
@@ -22,7 +23,14 @@ from fogactors.tasks.tiers import Amount
 from fogactors.util.text import listed
 from fogactors.wire.access import control_queue
 from fogactors.wire.messages import Heartbeat
-from fogactors.wire.topology import DLQ, RESULTS_PENDING, SITE_INGRESS_PREFIX, SITE_REPLIES_PREFIX, WORK_PREFIX
+from fogactors.wire.topology import (
+    DLQ,
+    EVENTS_PREFIX,
+    RESULTS_PENDING,
+    SITE_INGRESS_PREFIX,
+    SITE_REPLIES_PREFIX,
+    WORK_PREFIX,
+)
 from fogactors.wire.work import actor_service
 
 
@@ -180,6 +188,8 @@ def check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
         advice = "Add more workers"
         if queue.name.startswith(WORK_PREFIX):
             advice += ", or raise the queue's limits ([tasks] max_queued and max_queued_mb, or [policies] max_length)"
+        elif queue.name.startswith(EVENTS_PREFIX):
+            advice += f", or remove the group with `{removal_command(queue.name)}`"
         yield Problem(
             code,
             f"{queue.name} is {state}: {usage}",

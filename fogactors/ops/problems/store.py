@@ -35,7 +35,7 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     "cancellations": ("cancelling a task fails", "start workers for the queues that have waiting tasks"),
     "dead_letters": (
         "new dead letters are kept on the broker, but are not listed",
-        "run `fogactors dlq purge`, lower [dlq] retention_s",
+        "run `fogactors dlq purge`, set [dlq] retention_s",
     ),
 }
 """The consequence and the advice for each kind of live data that reaches its share of the store's memory."""

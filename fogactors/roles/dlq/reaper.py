@@ -12,7 +12,7 @@ When an executor dead-letters a task, the executor records the result before ack
 not record that result too, or the executor would treat its own result as a duplicate and never announce it.
 
 The reaper publishes every dead letter to the `dlq.parked` stream, replays the task if a policy requires it, and then
-acknowledges the message.
+acknowledges the message. While the dead-letter budget is used up, the reaper leaves the dead letters in `dlq`.
 
 | Step | Effect of a crash after this step |
 |---|---|
@@ -48,14 +48,17 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
-from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
+from fogactors.errors import BusError, BusUnavailable, FogError, QueueFull, StoreError, StoreUnavailable, WireError
 from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.deadletters.compactor import DLQCompactor
+from fogactors.features.deadletters.ledger import DeadLetterLedger
 from fogactors.features.deadletters.replay import Replay, delayed, replay_of
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.features.deadletters.stream import publish_update
 from fogactors.features.worker import UPKEEP
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
+from fogactors.roles.dlq.overflow import OverflowKeeper
 from fogactors.roles.dlq.reclaimer import Reclaimer
 from fogactors.roles.dlq.topology_keeper import TopologyKeeper
 from fogactors.store import Recorded
@@ -81,6 +84,7 @@ from fogactors.tasks.history import HistoryConfig, HistoryWriter, state_of
 from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.reaper import PayloadReaper
+from fogactors.tasks.times import FOREVER_S
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.inventory import permanent
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
@@ -153,8 +157,9 @@ ReaperMessage = ReapDeadLetters | HeldDeadLetter | RecordResults | MoveResults |
 class DLQReaper(ConsumerActor):
     """The actor that consumes dead letters. It handles them in batches, because an outage can fail many tasks."""
 
-    def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
+    def __init__(self, context: RoleContext, bus: Bus, ledger: DeadLetterLedger, history: HistoryWriter | None) -> None:
         super().__init__(bus)
+        self._ledger = ledger
         self._history = history
         self._store = context.store
         self._timings = context.timings
@@ -262,6 +267,8 @@ class DLQReaper(ConsumerActor):
                 return
             held.finished = True
         if not held.stored:
+            if self._ledger.is_full:
+                raise QueueFull("the dead-letter budget is used up")
             await self._store_dead_letter(dead_letter)
             held.stored = True
             # If an executor dead-lettered the task, that executor has already emitted the event.
@@ -290,11 +297,14 @@ class DLQReaper(ConsumerActor):
         dead_letter = from_delivery(delivery, now, self._worker)
         # Replace an implausible timestamp. If the sender's clock were off by years, the dead letter would either expire
         # immediately or never expire.
-        keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s
+        keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s or FOREVER_S
         if not 0 <= (now - dead_letter.last).total_seconds() < keep_s:
             dead_letter.last = now
         # The two times can come from different machines, whose estimates of the store's clock differ slightly.
         dead_letter.first = min(dead_letter.first, dead_letter.last)
+        if dead_letter.task_id and self._ledger.is_reused(dead_letter):
+            # The earlier task's dead letter, or the record of its purge, would hide this one.
+            dead_letter.id = f"{dead_letter.id}@{dead_letter.first:%Y%m%dT%H%M%S.%f}"
         return dead_letter
 
     async def _store_bytes(self, held: HeldDeadLetter, error: Exception) -> None:
@@ -574,10 +584,14 @@ def tree(context: RoleContext) -> SupervisorSpec:
     executor = replace(executor, node=context.node, tier="dlq-reaper", now=context.now, timings=context.timings)
 
     horizon = Horizon()
+    ledger = DeadLetterLedger(context.dlq)
 
     def create_payload_reaper() -> PayloadReaper:
         payloads = Payloads(context.store, executor.payloads, context.timings)
         return PayloadReaper(payloads, context.dlq.retention_s, horizon, context.timings)
+
+    def create_overflow_keeper() -> OverflowKeeper:
+        return OverflowKeeper(context, bus, ledger, Payloads(context.store, executor.payloads, context.timings))
 
     reporter = RestorationReporter(context.store, log_event)
     declaration = Declaration(bus, Topology(), reporter, is_shared=False)
@@ -590,7 +604,10 @@ def tree(context: RoleContext) -> SupervisorSpec:
     children.append(ChildSpec(id="budget", factory=partial(BudgetKeeper, context)))
     children.append(ChildSpec(id="reclaimer", factory=partial(Reclaimer, context, executor, horizon)))
     children.append(ChildSpec(id="payloads", factory=create_payload_reaper))
-    children.append(ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, history)))
+    compactor = partial(DLQCompactor, bus, context.store, executor, context.dlq, ledger)
+    children.append(ChildSpec(id="compactor", factory=compactor))
+    children.append(ChildSpec(id="overflow", factory=create_overflow_keeper))
+    children.append(ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, ledger, history)))
     for name, actor in UPKEEP.items():
         children.append(ChildSpec(id=name, factory=partial(actor, bus, context.store, executor, context.dlq, history)))
     return controlled(context, "dlq-reaper", bus, *children)

@@ -14,6 +14,7 @@ from fogactors.bus.base import Bus
 from fogactors.core import Actor, ActorExited, Stop, StopRequested
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import AccessRefused, BusError, QueueMissing
+from fogactors.features.deadletters.compaction import is_compacting
 from fogactors.tasks.declaration import Declaration
 from fogactors.util.timings import Timings
 from fogactors.wire.topology import Topology
@@ -50,11 +51,17 @@ class TopologyKeeper(Actor[Any]):
         declaration = self._declaration
         while True:
             self._queue_missed = anyio.Event()
-            await declaration.check()
+            if not await self._is_compacting():  # A compaction deletes the dead-letter stream on purpose.
+                await declaration.check()
             if declaration.topology != self._wanted or not declaration.should_exist:
                 await self._add_applied_items()
             with anyio.move_on_after(self._timings.idle_s(self._timings.topology_poll_s)):
                 await self._queue_missed.wait()
+
+    async def _is_compacting(self) -> bool:
+        with suppress(BusError):
+            return self._declaration.should_exist and await is_compacting(self._bus)
+        return False
 
     def _on_event(self, event: object) -> None:
         """Trigger a check when an actor exits because its queue is missing, before its restart backoff grows."""

@@ -332,7 +332,7 @@ def _time_limit_conflicts(settings: Settings) -> Iterator[Conflict]:
 def _retention_conflicts(settings: Settings) -> Iterator[Conflict]:
     retention_s = settings.dlq.retention_s
     for reason, policy in settings.dlq.policies.items():
-        if policy.retention_s > retention_s:
+        if 0 < retention_s < policy.retention_s:
             text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}, the stream's own retention"
             yield (f"dlq.{reason}.retention_s", "dlq.retention_s"), text
 

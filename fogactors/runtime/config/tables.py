@@ -172,6 +172,7 @@ class ConsoleUserSettings(Table, frozen=True, kw_only=True):
 
 class EventsSettings(Table, frozen=True, kw_only=True):
     max_length: Count = EVENTS_MAX_LENGTH
+    overflow: Literal["dead-letter", "drop-head"] = "dead-letter"
 
 
 class ExchangeSettings(Table, frozen=True, kw_only=True):

@@ -19,6 +19,9 @@ from fogactors.wire.cycles import dead_letter_cycles
 from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import (
     CONSUMER_TIMEOUT_S,
+    DLQ,
+    DLQ_COPY,
+    DLQ_LOCK,
     EVENTS_PREFIX,
     LIVE_PREFIX,
     RPC_PREFIX,
@@ -33,6 +36,7 @@ from fogactors.wire.topology import (
     Topology,
     delay_policy,
     fog_topology,
+    overflowing_family,
 )
 from fogactors.wire.work import declared_work, work_queue
 
@@ -79,7 +83,9 @@ def _system(settings: Tables, tier_max_length: int = TIER_MAX_LENGTH) -> Topolog
     return fog_topology(
         tuple(tier.name for tier in settings.tiers),
         retention_s=settings.dlq.retention_s,
+        dlq_max_mb=settings.dlq.max_mb,
         events_max_length=settings.events.max_length,
+        drops_events=settings.events.overflow == "drop-head",
         work_max_length=settings.tasks.max_queued,
         work_max_mb=settings.tasks.max_queued_mb,
         tier_max_length=tier_max_length,
@@ -92,6 +98,10 @@ def _family(row: PolicySettings, system: Topology) -> QueueFamily:
 
     RabbitMQ applies only one policy to a queue, so a policy for lossless queues must repeat the one that it overrides.
     """
+    if row.name.startswith(EVENTS_PREFIX) and row.max_length and not (row.overflow or row.dead_letter_exchange):
+        if system.overflow_at(row.name) is None:
+            return QueueFamily(row.name, _policy(replace(row, overflow="drop-head")))
+        return overflowing_family(row.name, _policy(row), row.max_length)
     base = _lossless_policy(row.name, system)
     if base is None:
         return QueueFamily(row.name, _policy(row))
@@ -99,9 +109,9 @@ def _family(row: PolicySettings, system: Topology) -> QueueFamily:
 
 
 def _lossless_policy(prefix: str, system: Topology) -> Policy | None:
-    """Return the system's policy for the queues with this prefix, if they must never drop a message."""
+    """Return the system's policy for the queues with this prefix, if users may change only their length limit."""
     families = [family for family in system.families if prefix.startswith(family.prefix)]
-    if not families:
+    if not families or prefix.startswith(EVENTS_PREFIX):
         return None
     policy = max(families, key=lambda family: len(family.prefix)).policy
     return policy if policy.overflow == "reject-publish" else None
@@ -131,9 +141,9 @@ def _policy(row: PolicySettings) -> Policy:
     exchange = row.dead_letter_exchange or None
     if row.overflow:
         overflow = row.overflow
-    elif row.max_length:
-        overflow = "drop-head"
-    elif exchange:
+    elif row.max_length and exchange:
+        overflow = "drop-head"  # The broker sends the oldest messages to the dead-letter exchange.
+    elif row.max_length or exchange:
         # At-least-once dead-lettering requires `reject-publish`, even if the queue has no length limit.
         overflow = "reject-publish"
     else:
@@ -217,7 +227,7 @@ def _reserved_exchanges(settings: Tables, system: Topology) -> Iterator[Conflict
 
 
 def _reserved_queues(settings: Tables, system: Topology) -> Iterator[Conflict]:
-    queues = {queue.name for queue in system.queues}
+    queues = {queue.name for queue in system.queues} | {DLQ_COPY, DLQ_LOCK}
     for queue in settings.queues:
         prefix = next((prefix for prefix in RESERVED_PREFIXES if queue.name.startswith(prefix)), None)
         if prefix:
@@ -256,7 +266,7 @@ def _covered_queue(prefix: str, system: Topology) -> str | None:
     """Return a system queue that a policy with this prefix would change, or is evidently meant to change."""
     is_reserved = prefix.startswith(("tasks.", "due."))
     for queue in system.queues:
-        if queue.name.startswith(prefix) and (is_reserved or queue.policy == Policy()):
+        if queue.name.startswith(prefix) and (is_reserved or queue.name == DLQ or queue.policy == Policy()):
             return queue.name
     return None
 

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from fogactors.bus import Death, Message
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.client import MemoryBus
-from fogactors.embedded.broker.routing import topic_matches
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -19,6 +18,7 @@ from fogactors.errors import (
     Unroutable,
 )
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
+from fogactors.wire.patterns import topic_matches
 from fogactors.wire.topology import due_queue
 from tests.bus.support import Inbox, bodies, client, queue
 from tests.support.errors import Mentions, raises

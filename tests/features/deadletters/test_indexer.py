@@ -200,7 +200,7 @@ async def test_reading_pauses_while_batch_cannot_be_applied():
         system.store.unavailable = True
         await park(system, *(letter(f"b-{n}") for n in range(3 * PREFETCH)))
         await system.recorder.wait_for(StoreOutageStarted, component="dead-letter index")
-        assert system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH
+        await eventually(lambda: system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH, "one batch is held")
         system.store.unavailable = False
         await indexed(system, 3 * PREFETCH)
         await eventually(lambda: system.broker.depths()[DLQ_STREAM].unsettled == 0, "all settled")
@@ -300,7 +300,8 @@ async def test_purge_by_policy_frees_the_steps_of_the_task():
 
 
 async def test_dead_letters_expired_from_stream_are_removed_from_index():
-    async with reaper(skip_delays=False, timings=timings(index_sweep_s=0.02)) as system:
+    config = DlqConfig(retention_s=7 * 24 * 3600)
+    async with reaper(skip_delays=False, dlq=config, timings=timings(index_sweep_s=0.02)) as system:
         await park(system, letter("a-1", last=system.now()), letter("a-2", last=system.now() + timedelta(days=1)))
         await indexed(system, 1)
         system.advance(7 * 24 * 3600 + 1)

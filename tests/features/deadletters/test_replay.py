@@ -124,13 +124,6 @@ def test_policy_limits_replay_count():
     assert not DlqPolicy(replay_after_s=0, max_replays=2).replays(letter(generation=0))
 
 
-def test_policy_purges_old_dead_letters():
-    entry = entry_of(letter(), 7)
-    policy = DlqPolicy(retention_s=60)
-    assert [policy.purges(entry, NOW + timedelta(seconds=s)) for s in (59.9, 60)] == [False, True]
-    assert not DlqPolicy().purges(entry, NOW + timedelta(days=365))
-
-
 def test_reason_without_policy_is_neither_replayed_nor_purged():
     config = DlqConfig(failed=DlqPolicy(replay_after_s=1))
     assert [reason for reason in get_args(Reason) if config.policy(reason).replays(letter(generation=0))] == ["failed"]

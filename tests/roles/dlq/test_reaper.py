@@ -131,7 +131,7 @@ async def test_dead_letter_from_an_executor_is_stored_without_recording_a_result
 
 @pytest.mark.parametrize("wrong", [timedelta(days=-20_000), timedelta(days=5_000)])
 async def test_invalid_dead_letter_time_is_replaced_with_arrival_time(wrong):
-    async with reaper_alone() as system:
+    async with reaper_alone(dlq=DlqConfig(retention_s=86_400)) as system:
         letter = DeadLetter(id="a-1", reason="failed", body=b"x", first=NOW + wrong, last=NOW + wrong)
         await publish_dead_letter(system.bus, DLX, letter, timeout=1)
         parked = await system.dead_letters.wait_for()

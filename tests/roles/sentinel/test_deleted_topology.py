@@ -93,7 +93,7 @@ async def test_edited_policy_survives_a_new_master_until_its_setting_changes(bro
     for member in brokers.nodes:
         member.kill9()
     before = imports()
-    brokers.start(EVENTS__MAX_LENGTH="1234")
+    brokers.start(EVENTS__MAX_LENGTH="1234", EVENTS__OVERFLOW="drop-head")
     await eventually(lambda: imports() > before, "the new master's import", FORMED_S)
     await brokers.wait_whole()
     assert lengths() == [7, 1234]

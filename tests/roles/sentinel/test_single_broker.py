@@ -40,7 +40,7 @@ async def _change_settings(node: Node) -> None:
     await eventually(lambda: "keeping the previous users" in node.log.read_text(), "the warning", FORMED_S)
 
     text = (ROOT / "actors.toml").read_text().replace('["metrics-sink"]', '["metrics-sink", "event-publisher"]')
-    (node.home / "actors.toml").write_text(f"{text}[events]\nmax_length = 1234\n")
+    (node.home / "actors.toml").write_text(f"{text}[events]\nmax_length = 1234\noverflow = 'drop-head'\n")
     await eventually(lambda: has_done("changed settings"), "the import", FORMED_S)
     assert node.api("/policies/%2Ffog/fog.events.*")["definition"]["max-length"] == 1234
     assert "events" in node.api("/permissions/%2Ffog/metrics")["write"]

@@ -31,7 +31,6 @@ WEEK_S = 7 * 86_400
         ("history.retention_s", WEEK_S, " {} week", "console"),
         ("history.max_mb", 1, " {} MiB", "console"),
         ("console.port", 1, " {} ", "console"),
-        ("dlq.retention_s", WEEK_S, " {} week", "dead-letters"),
     ],
 )
 def test_documented_defaults_match_actual_defaults(key, unit, template, pages):

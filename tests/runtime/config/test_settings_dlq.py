@@ -53,7 +53,7 @@ def test_nested_table_overrides_only_specified_keys(folder):
         ("[dlq.failed]\nmax_replay = 1", ("[dlq.failed] max_replay", "unknown", "max_replays")),
         ("[dlq]\nretention = 1", ("[dlq] retention", "unknown", "retention_s")),
         ("[dlq]\nfailed = 1", ("[dlq.failed]", 1)),
-        ("[dlq]\nretention_s = 0", ("[dlq] retention_s", 1, 31536000, 0)),
+        ("[dlq]\nretention_s = -1", ("[dlq] retention_s", 0, 31536000, -1)),
         (
             "[dlq.failed]\nmax_replays = -1",
             ("[dlq.failed] max_replays", 0, 1000, -1),

@@ -115,7 +115,7 @@ def test_dotted_names_bindings_and_limits_are_declared():
     )
     assert Exchange("shop.tasks", "direct") in found.exchanges
     assert queue_in(found, "shop.orders") == Queue(
-        "shop.orders", policy=Policy(max_length=5, overflow="drop-head", message_ttl_ms=250)
+        "shop.orders", policy=Policy(max_length=5, overflow="reject-publish", message_ttl_ms=250)
     )
     assert set(found.bindings) == {
         Binding("shop.events", "shop.order.#", "shop.orders"),
@@ -129,7 +129,7 @@ def test_dotted_names_bindings_and_limits_are_declared():
     ("text", "policy"),
     [
         ("", Policy()),
-        ("max_length = 3", Policy(max_length=3, overflow="drop-head")),
+        ("max_length = 3", Policy(max_length=3, overflow="reject-publish")),
         ('max_length = 3\noverflow = "reject-publish"', Policy(max_length=3, overflow="reject-publish")),
         ("expires_s = 60", Policy(expires_ms=60_000)),
         (
@@ -194,8 +194,8 @@ def test_queues_inherit_prefix_policy():
         '[policies."events.audit."]\nmax_length = 9\n[policies."audit."]\nmessage_ttl_s = 3\nmax_length = 2\n'
         '[queues."audit.all"]\nmax_length = 4\n[queues."audit.stream"]\ntype = "stream"\n[queues.other]\n'
     )
-    assert QueueFamily("events.audit.", Policy(max_length=9, overflow="drop-head")) in found.families
-    audit = Policy(max_length=4, overflow="drop-head", message_ttl_ms=3000)
+    assert QueueFamily("events.audit.", Policy(max_length=25_009, overflow="reject-publish"), 9) in found.families
+    audit = Policy(max_length=4, overflow="reject-publish", message_ttl_ms=3000)
     assert queue_in(found, "audit.all").policy == audit
     assert queue_in(found, "audit.stream").policy == queue_in(found, "other").policy == Policy()
 
@@ -208,7 +208,7 @@ def test_definitions_include_custom_topology_and_rank_specific_policies_higher()
     policies = {each["name"]: each for each in made["policies"]}
     wide, narrow = policies["fog.events.*"], policies["fog.events.audit.*"]
     assert wide["priority"] < narrow["priority"] < policies["fog.q"]["priority"]
-    assert (narrow["pattern"], narrow["definition"]["max-length"]) == (r"^events\.audit\.", 9)
+    assert (narrow["pattern"], narrow["definition"]["max-length"]) == (r"^events\.audit\.", 25_009)
 
 
 def test_environment_overrides_queue_limit():
