@@ -66,6 +66,7 @@ CONSTANTS: dict[str, str | float | None] = {
     "[Crashes](sizing.md#reconnects) that a task survives": "tasks.executor.crashes:CRASHES_ALLOWED",
     "`max_retries` of a `TaskQueue` task": "contrib.compat.taskqueue:MAX_RETRIES",
     "Saved steps of one task, as a share of the store's memory": "features.steps.store:TASK_SHARE",
+    "Dead letters that have been replayed": "wire.topology:DLQ_RETENTION_S",
     "Progress note": "tasks.context:NOTE_LIMIT",
     "Recorded error message": "wire.calls:MESSAGE_LIMIT",
     "Recorded traceback": "wire.calls:TRACEBACK_LIMIT",

@@ -41,6 +41,7 @@ from fogactors.features.deadletters.store import DeadLetterEntry
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
 from fogactors.runtime.boot import Stopping, print_stderr, run_loop
 from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.tasks.payloads.references import has_references
@@ -390,6 +391,7 @@ async def _operator(
         bus = await clients.open_bus()
         timeout_s = settings.bus.publish_timeout_s
         ttl_s = settings.store.result_ttl_s
+        options["topology"] = topology_of(settings)
         yield Operator(bus, store, publish_timeout_s=timeout_s, result_ttl_s=ttl_s, report=report, **options)
 
 

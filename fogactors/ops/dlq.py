@@ -64,7 +64,7 @@ from fogactors.wire.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
 from fogactors.wire.ids import FLOW, node_of
 from fogactors.wire.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
-from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
+from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS, Topology
 from fogactors.wire.work import actor_service
 
 if TYPE_CHECKING:
@@ -519,6 +519,7 @@ class Operator:
         report: Called with a message for each dead letter that is skipped or fails, and for each long wait.
         by: The name to record in the history of each changed dead letter.
         history: The task history, which receives a record for each requeued task.
+        topology: The configured topology, which has the limits of the event queues.
     """
 
     bus: Bus
@@ -532,6 +533,7 @@ class Operator:
     on_progress: Callable[[Tally], None] = lambda _: None
     by: str = BY
     history: HistoryWriter | None = None
+    topology: Topology = field(default_factory=Topology)
     tally: Tally = field(default_factory=Tally, init=False)
     _full_queues: set[str] = field(default_factory=set[str], init=False)
 
@@ -814,14 +816,12 @@ class Operator:
             await DeadLetterIndex(self.store).mark(update)
 
     async def _publish(self, replay: Replay, *, may_wait: bool) -> None:
-        if replay.exchange != TASKS:
-            # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
-            await self.bus.inspect(replay.key)
         destination = replay.key
         tries = 0
         deadline = loop_time() + self.full_wait_s
         while True:
             try:
+                await self._check_destination(replay)
                 await self.bus.publish(replay.exchange, destination, replay.message, timeout=self.publish_timeout_s)
             except QueueFull as error:
                 if not may_wait:
@@ -838,6 +838,15 @@ class Operator:
             else:
                 self._full_queues.discard(destination)
                 return
+
+    async def _check_destination(self, replay: Replay) -> None:
+        """Raise `QueueMissing` or `QueueFull` if a delay queue could not deliver a replay, which would stall it."""
+        if replay.exchange == TASKS:
+            return
+        queue = await self.bus.inspect(replay.key)
+        limit = self.topology.overflow_at(replay.key)
+        if limit is not None and queue.ready >= limit:
+            raise QueueFull(f"{replay.key} has {queue.ready:,} events")
 
     async def _wait(self, seconds: float) -> None:
         """Sleep, and raise `_Stopped` if the operator requests a stop."""

@@ -45,6 +45,7 @@ STRUCTS = {
     "actor_state_changed": "features.actors.store:StateChanged",
     "actors_ready": "features.actors.handoff:ActorsReady",
     "dead_letter_entry": "features.deadletters.store:DeadLetterEntry",
+    "dead_letter_usage": "features.deadletters.store:DeadLetterUsage",
     "enrollment": "store.sites:Enrollment",
     "release_folder": "edge.releases.folder:FolderState",
     "release_manifest": "wire.releases:ReleaseManifest",

@@ -105,7 +105,7 @@ class Desk:
 @asynccontextmanager
 async def desk() -> AsyncIterator[Desk]:
     async with MemoryBroker().running() as broker:
-        broker.declare(fog_topology())
+        broker.declare(fog_topology(retention_s=86_400))
         bus = MemoryBus(broker, name="operator", max_body=3_000_000)
         await bus.open()
         yield Desk(broker, bus)

@@ -13,8 +13,9 @@ from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreU
 from fogactors.features.steps.store import StepStore
 from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.task import Registry
-from fogactors.wire import decode, encode
+from fogactors.wire import Binding, Queue, Topology, decode, encode
 from fogactors.wire.messages import TaskMessage, TaskResult
+from fogactors.wire.topology import EVENTS, fog_topology
 from tests.ops.dlq_support import EVERYTHING, NOW, desk, letter_of
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
@@ -277,7 +278,7 @@ async def test_replay_stops_if_dead_letter_cannot_be_marked_as_replayed():
 async def test_edit_changes_arguments_and_preserves_other_bytes():
     body = encode(TaskMessage(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW))
     body = body[:-1] + b',"tenant":"north"}'
-    new = edited(letter_of("a", body=body), b'{"a": 5, "b": 2}', add)
+    new = edited(letter_of("a", body=body), b'{"a": 5, "b": 2}', add, keep_steps=True)
     assert new.body == body.replace(b'{"a":"x"}', b'{"a": 5, "b": 2}')
     assert (new.id, new.generation, new.revision) == ("a", 0, 1)
 
@@ -425,3 +426,13 @@ async def test_dlq_without_consumer_is_reported():
         assert await here.operator().lag() == Mentions("dlq-reaper", 1, "dlq")
         await here.bus.consume("dlq", lambda delivery: None, prefetch=1)
         assert await here.operator().lag() is None
+
+
+async def test_event_is_not_replayed_into_a_full_queue():
+    queue = "events.audit.#"
+    async with desk() as here:
+        here.broker.declare(Topology(queues=(Queue(queue),), bindings=(Binding(EVENTS, "#", queue),)))
+        await here.bus.publish(EVENTS, "order.paid", Message(b"{}"))
+        await here.park(letter_of("a", body=b"{}", task_id=None, origin=queue))
+        operator = here.operator(full_wait_s=0, topology=fog_topology(events_max_length=1))
+        assert list((await operator.replay(Selection())).failed) == ["a"]

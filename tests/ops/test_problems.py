@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
-from fogactors.features.deadletters.store import DeadLetterEntry
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterUsage
 from fogactors.ops.formats import memory_text
 from fogactors.ops.problems import problems_of
 from fogactors.ops.problems.codes import CODES, severity_of
@@ -378,6 +378,14 @@ def test_dead_letters_without_reaper_are_reported():
     [problem] = problems_of(replace(WELL, queues=Queues(queues=(queue,))))
     assert (problem.code, problem.fix) == ("no_reaper", "fogactors run dlq-reaper")
     assert problem.impact == Mentions(2)
+
+
+@pytest.mark.parametrize(
+    ("used_mb", "codes"), [(49, []), (50, ["dead_letters_half_full"]), (100, ["dead_letters_full"])]
+)
+def test_dead_letter_budget_is_reported_from_half_full(used_mb, codes):
+    found = told(dead_letter_usage=DeadLetterUsage(used_mb << 20, 100 << 20))
+    assert [line.split()[0] for line in found] == codes
 
 
 def test_dead_letters_are_reported_with_last_error():

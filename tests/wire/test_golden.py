@@ -24,6 +24,7 @@ from fogactors.wire.messages import (
     DeadLetter,
     DeadLetterUpdate,
     ErrorInfo,
+    EventDelay,
     EventMessage,
     Heartbeat,
     Histogram,
@@ -294,6 +295,7 @@ MESSAGES = {
     "error-minimal": ErrorInfo(type="ValueError"),
     "error-full": ErrorInfo(type="ValueError", message="no", traceback="tb"),
     "actor-counts": ActorCounts(stored=4, ready=3, blocked=2, retrying=1, blocked_outboxes=1),
+    "event-delay": EventDelay(not_before=AT, wait_s=1.5),
     "key-backlog": KeyBacklog("user=ann", 3, 1, 0.5),
     "limit-backlog": LimitBacklog(service="shop", task="mail", at_once=2, interval_s=0.5, waiting=3, wait_s=1.5),
     "store-memory": StoreMemory(
@@ -479,6 +481,7 @@ GOLDEN_JSON = {
     "error-minimal": b'{"type":"ValueError"}',
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
     "actor-counts": b'{"stored":4,"ready":3,"blocked":2,"retrying":1,"blocked_outboxes":1}',
+    "event-delay": b'{"not_before":"2026-01-02T03:04:05Z","wait_s":1.5}',
     "key-backlog": (b'{"key":"user=ann","waiting":3,"running":1,"oldest_s":0.5,"wait_s":null}'),
     "limit-backlog": (
         b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5'
@@ -711,6 +714,7 @@ GOLDEN_MSGPACK = {
     ),
     "error-minimal": "81a474797065aa56616c75654572726f72",
     "error-full": "83a474797065aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462",
+    "event-delay": "82aa6e6f745f6265666f7265d6ff695735a5a6776169745f73cb3ff8000000000000",
     "key-backlog": (
         "85a36b6579a8757365723d616e6ea777616974696e6703a772756e6e696e6701a86f6c646573745f73cb3fe000000000"
         "0000a6776169745f73c0"

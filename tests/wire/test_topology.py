@@ -133,7 +133,7 @@ def test_event_queues_can_drop_their_oldest_messages():
 
 
 def test_call_queues_expire_without_servers_and_reject_messages_when_full():
-    *_, requests, _, _ = fog_topology().families
+    *_, requests, _, _, _ = fog_topology().families
     policy = Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000, consumer_timeout_ms=90_000_000)
     assert (requests.prefix, requests.policy) == ("rpc.", policy)
 

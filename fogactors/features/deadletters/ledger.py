@@ -122,12 +122,18 @@ class DeadLetterLedger:
         budget = self._config.max_bytes
         return min(GROUP_SHARE * budget - self._overflow[queue], OVERFLOW_SHARE * budget - self.used)
 
-    def is_reused(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a dead letter's ID belongs to an earlier task, which failed before this task was created."""
+    def id_for(self, dead_letter: DeadLetter) -> str:
+        """Return the ID for a task's dead letter. It is extended if the task reuses the ID of an earlier failed task.
+
+        Otherwise, that task's dead letter, or the record of its purge, would hide this one.
+        """
+        extended = f"{dead_letter.id}@{dead_letter.first:%Y%m%dT%H%M%S.%f}"
+        if extended in self._accounts:
+            return extended
         account = self._accounts.get(dead_letter.id)
         if account is None or dead_letter.generation > account.generation:
-            return False
-        return dead_letter.first.timestamp() > account.last
+            return dead_letter.id
+        return extended if dead_letter.first.timestamp() > account.last else dead_letter.id
 
     # -- erasure
 

@@ -23,6 +23,7 @@ from fogactors.ops.console.pages import Query, parsed
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import create_submitter
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.wire.binary import with_values
@@ -143,6 +144,7 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
 def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
     by = f"{user} (console)"
     ttl_s = monitor.settings.store.result_ttl_s
+    options["topology"] = topology_of(monitor.settings)
     return Operator(monitor.bus, monitor.store, result_ttl_s=ttl_s, by=by, history=monitor.history, **options)
 
 

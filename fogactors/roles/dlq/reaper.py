@@ -302,9 +302,8 @@ class DLQReaper(ConsumerActor):
             dead_letter.last = now
         # The two times can come from different machines, whose estimates of the store's clock differ slightly.
         dead_letter.first = min(dead_letter.first, dead_letter.last)
-        if dead_letter.task_id and self._ledger.is_reused(dead_letter):
-            # The earlier task's dead letter, or the record of its purge, would hide this one.
-            dead_letter.id = f"{dead_letter.id}@{dead_letter.first:%Y%m%dT%H%M%S.%f}"
+        if dead_letter.task_id:
+            dead_letter.id = self._ledger.id_for(dead_letter)
         return dead_letter
 
     async def _store_bytes(self, held: HeldDeadLetter, error: Exception) -> None:
@@ -604,10 +603,10 @@ def tree(context: RoleContext) -> SupervisorSpec:
     children.append(ChildSpec(id="budget", factory=partial(BudgetKeeper, context)))
     children.append(ChildSpec(id="reclaimer", factory=partial(Reclaimer, context, executor, horizon)))
     children.append(ChildSpec(id="payloads", factory=create_payload_reaper))
-    compactor = partial(DLQCompactor, bus, context.store, executor, context.dlq, ledger)
-    children.append(ChildSpec(id="compactor", factory=compactor))
-    children.append(ChildSpec(id="overflow", factory=create_overflow_keeper))
     children.append(ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, ledger, history)))
     for name, actor in UPKEEP.items():
         children.append(ChildSpec(id=name, factory=partial(actor, bus, context.store, executor, context.dlq, history)))
+    compactor = partial(DLQCompactor, bus, context.store, executor, context.dlq, ledger)
+    children.append(ChildSpec(id="compactor", factory=compactor))
+    children.append(ChildSpec(id="overflow", factory=create_overflow_keeper))
     return controlled(context, "dlq-reaper", bus, *children)
