@@ -228,15 +228,10 @@ class StreamReader:
         try:
             return await self._read(entry)
         except (DeadLetterMissing, BusUnavailable, QueueMissing) as error:
-            if await self._is_compacting():
+            if await is_compacting(self._bus):
                 text = f"dlq-reaper is compacting the stream {DLQ_STREAM}; run the command again in a minute"
                 raise BusUnavailable(f"cannot read dead letter {entry.id!r}: {text}") from error
             raise
-
-    async def _is_compacting(self) -> bool:
-        with suppress(BusError):
-            return await is_compacting(self._bus)
-        return False
 
     async def _read(self, entry: DeadLetterEntry) -> DeadLetter:
         record = None

@@ -639,6 +639,7 @@ async def test_role_cannot_use_management_api(walled: Walled):
     async with httpx2.AsyncClient(trust_env=False) as http:
         for job, user in walled.users.items():
             answer = await http.get(f"{url}/overview", auth=(user.name, user.password))
-            assert answer.status_code == (200 if job in ("sentinel", "sink", "reaper", "operator", "boss") else 401), job
+            may_read = job in ("sentinel", "sink", "reaper", "operator", "boss")
+            assert answer.status_code == (200 if may_read else 401), job
             answer = await http.get(f"{url}/users", auth=(user.name, user.password))
             assert answer.status_code == (200 if job == "boss" else 401), job

@@ -31,7 +31,7 @@ import anyio
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.errors import BusError, BusUnavailable, FogError, QueueMissing
+from fogactors.errors import BusError, BusUnavailable, FogError
 from fogactors.features.deadletters.stream import MARKER_TYPE, try_decode_record
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY
 from fogactors.util.entropy import random_hex
@@ -49,10 +49,10 @@ _COPY: Final = Topology(queues=(Queue(DLQ_COPY),), bindings=(Binding(DLQ_STREAM,
 
 
 async def is_compacting(bus: Bus) -> bool:
-    """Return whether a compaction is running or was interrupted. Raises `BusError`."""
+    """Return whether a compaction is known to be running, or to have been interrupted."""
     try:
         await bus.inspect(DLQ_COPY)
-    except QueueMissing:
+    except BusError:
         return False
     return True
 

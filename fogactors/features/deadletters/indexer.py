@@ -316,7 +316,8 @@ class DLQIndexer(Actor[IndexerMessage]):
             return None
 
     async def _reread(self, position: int | None) -> None:
-        self._emit_reset(position)
+        if not await is_compacting(self._bus):  # A compaction rewinds the index on purpose.
+            self._emit_reset(position)
         await self._open(position)
 
     async def _open(self, position: int | None, *, rewind: bool = False) -> None:

@@ -51,17 +51,12 @@ class TopologyKeeper(Actor[Any]):
         declaration = self._declaration
         while True:
             self._queue_missed = anyio.Event()
-            if not await self._is_compacting():  # A compaction deletes the dead-letter stream on purpose.
+            if not await is_compacting(self._bus):  # A compaction deletes the dead-letter stream on purpose.
                 await declaration.check()
             if declaration.topology != self._wanted or not declaration.should_exist:
                 await self._add_applied_items()
             with anyio.move_on_after(self._timings.idle_s(self._timings.topology_poll_s)):
                 await self._queue_missed.wait()
-
-    async def _is_compacting(self) -> bool:
-        with suppress(BusError):
-            return self._declaration.should_exist and await is_compacting(self._bus)
-        return False
 
     def _on_event(self, event: object) -> None:
         """Trigger a check when an actor exits because its queue is missing, before its restart backoff grows."""
