@@ -140,6 +140,7 @@ async def _publish_event(client: DirectClient, body: bytes) -> None:
     with suppress(PayloadLost):  # This may be a retry after a crash. Otherwise, the handlers report the loss.
         await client.payloads.store_references(event.data, event_holder(event.event_id))
     outgoing = Message(body, type="event", correlation_id=event.correlation_id)
+    await client.ensure_groups(event)
     await client.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
     if has_references(event.data):
         await client.payloads.release(unsent_holder(event.event_id).name)

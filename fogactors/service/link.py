@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -18,6 +18,7 @@ from fogactors.errors import (
     StoreUnavailable,
     TopologyMismatch,
 )
+from fogactors.features.messaging.groups import OwnGroups
 from fogactors.features.messaging.session import Session
 from fogactors.runtime.config.settings import Settings, load, with_urls
 from fogactors.runtime.connect import connect, create_submitter, open_session, routes_of
@@ -171,12 +172,13 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
 def _open_clients(service: Service, settings: Settings) -> AbstractAsyncContextManager[DirectClient]:
     has_tasks = bool(service.internals.registry.names())
     has_actors = bool(service.internals.actor_types)
-    return open_client(settings, service.name, has_tasks=has_tasks, has_actors=has_actors)
+    subscriptions = [(handler.group, handler.pattern) for handler in service.internals.event_handlers]
+    return open_client(settings, service.name, has_tasks=has_tasks, has_actors=has_actors, subscriptions=subscriptions)
 
 
 @asynccontextmanager
 async def open_client(
-    settings: Settings, name: str, *, has_tasks: bool, has_actors: bool
+    settings: Settings, name: str, *, has_tasks: bool, has_actors: bool, subscriptions: Iterable[tuple[str, str]] = ()
 ) -> AsyncGenerator[DirectClient]:
     """Connect to the servers in `settings`, and yield the client for the named service."""
     async with connect(settings, name) as clients, open_session(settings, name) as session, AsyncExitStack() as stack:
@@ -199,6 +201,7 @@ async def open_client(
             client = SiteClient(name, submitter, session, store, stack)
         else:
             client = DirectClient(name, submitter, session, store, stack, hidden_arguments=settings.console.hide)
+            client.own_groups = OwnGroups(subscriptions)
         if has_actors:
             from fogactors.features.actors.sender import Sender
 

@@ -82,7 +82,7 @@ from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.messages import Load, TaskResult
-from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
+from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH, Topology
 
 NODE: Final = "node"
 BACKOFF: Final = Backoff(first_s=0.05, max_s=0.2)
@@ -548,6 +548,7 @@ async def fog(
             heartbeat=heartbeat,
             broker_node=broker_node,
             dlq=dlq,
+            topology=Topology(families=topology_of(settings).families),
             metrics=metrics,
             serve_metrics=None if metrics is None else partial(_serve_metrics, metrics),
             intensity=intensity,

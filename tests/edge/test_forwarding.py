@@ -387,7 +387,8 @@ async def test_events_wait_for_a_full_queue_that_has_a_consumer(tmp_path):
 @pytest.mark.parametrize("has_consumer", [True, False])
 async def test_events_that_overflow_a_central_queue_are_counted(tmp_path, monkeypatch, has_consumer):
     monkeypatch.setattr("fogactors.edge.gateway.submissions.PAUSE_S", 0.1)
-    async with Network.open(tmp_path, events=EventsSettings(max_length=20)) as net, AsyncExitStack() as worker:
+    events = EventsSettings(max_length=20, overflow="drop-head")
+    async with Network.open(tmp_path, events=events) as net, AsyncExitStack() as worker:
         proceed = anyio.Event()
 
         @net.hub.on("door.*.opened")
@@ -404,6 +405,23 @@ async def test_events_that_overflow_a_central_queue_are_counted(tmp_path, monkey
             await net.drain()
             await eventually(lambda: net.report.displaced >= 70)
         proceed.set()
+
+
+async def test_events_for_a_stopped_handler_wait_at_the_site(tmp_path, monkeypatch):
+    monkeypatch.setattr("fogactors.edge.gateway.submissions.EVENTS_HEADROOM", 20)
+    async with Network.open(tmp_path, online=False, events=EventsSettings(max_length=20)) as net:
+
+        @net.hub.on("door.*.opened")
+        async def count(event: Event[int]) -> None: ...
+
+        async with net.worker():
+            await eventually(lambda: net.center.clients.store.members(SUBSCRIPTIONS))
+        async with net.running_site(events=("#",)):
+            for number in range(100):
+                await net.hub.publish("door.front.opened", number)
+            await net.connect()
+            await eventually(lambda: net.report.error == Mentions("is full", "remove-group"))
+            assert net.report.displaced == 0
 
 
 # -- budget

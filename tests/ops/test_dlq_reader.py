@@ -23,6 +23,7 @@ class Counting:
     def __init__(self, bus):
         self._bus = bus
         self.opened = []
+        self.inspect = bus.inspect
 
     async def consume(self, queue, on_delivery, **options):
         self.opened.append(options["offset"])

@@ -25,7 +25,7 @@ from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
 from fogactors.features.actors.export import copy_actor
 from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.actors.store import ActorStore, Batch, BatchItem, HostStep, Replies, TurnReport, reply_channel
-from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex, DeadLetterUsage
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
 from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
@@ -432,6 +432,12 @@ FEATURES = [
         call("dlq.get", task),
         call("dlq.scan", count),
         call("dlq.sweep", date),
+        call("dlq.highest_offset"),
+        call("dlq.erase", st.dictionaries(task, small, max_size=2)),
+        call("dlq.relocate", st.lists(dead_letter, min_size=1, max_size=2)),
+        call("dlq.rewind"),
+        call("dlq.save_usage", st.builds(DeadLetterUsage, small, small)),
+        call("dlq.usage"),
     ],
     [
         call("payloads.start", reference, payload_holder, seconds, copy_token, has_url=one(False, False, True)),

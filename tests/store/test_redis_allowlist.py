@@ -175,7 +175,10 @@ ALLOWED = {
     },
     "fog:sites:orders": {"operator site-gateway": "hgetall", "operator": "hset"},
     "fog:sites:release:a": {"operator site-gateway": "get", "operator": "del set", "dlq-reaper": "pttl"},
-    "fog:sites:subscriptions": {"event-subscriber": "sadd smembers", "site-gateway": "smembers"},
+    "fog:sites:subscriptions": {
+        "event-subscriber dlq-reaper": "sadd smembers",
+        "site-gateway event-publisher": "smembers",
+    },
     "fog:beat:a:b": {PROCESSES: "del get mget set", "task-submitter": "mget"},
     "fog:beats": {PROCESSES: "sadd smembers srem", "task-submitter": "smembers"},
     "fog:nodes": {PROCESSES: "hdel hget hset", "operator dlq-reaper": "hgetall"},

@@ -32,7 +32,6 @@ from fogactors.edge.protocol import (
     rank_of,
     service_of,
 )
-from fogactors.embedded.broker.routing import topic_matches
 from fogactors.embedded.broker.shovel import attempt_all
 from fogactors.errors import AccessRefused, FogError, MessageTooLarge, QueueFull, QueueMissing, StoreError, WireError
 from fogactors.features.actors.fallback import batch_item
@@ -45,6 +44,7 @@ from fogactors.features.flows.define import Outlined
 from fogactors.features.flows.model import END, START, FlowNode
 from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.features.limits.waiting import WaitingStore
+from fogactors.features.messaging.groups import removal_command
 from fogactors.runtime.connect import tiers_of
 from fogactors.store.results import duplicate_result
 from fogactors.store.sites import SUBSCRIPTIONS
@@ -61,7 +61,8 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, is_custom, scoped
 from fogactors.wire.messages import ActorBatch, ActorMessage, EventMessage, TaskMessage
 from fogactors.wire.operations import Blob
-from fogactors.wire.topology import EVENTS, TASK_QUEUES, WORK_PREFIX
+from fogactors.wire.patterns import topic_matches
+from fogactors.wire.topology import EVENTS, EVENTS_HEADROOM, TASK_QUEUES, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
 PAUSE_S: Final = 600.0
@@ -421,7 +422,7 @@ class SiteSubmissions:
     # -- events
 
     async def _forward_events(self, items: Sequence[Item], errors: dict[int, FogError]) -> int:
-        """Publish the events for which their queues have space. Return how many were added to full queues instead."""
+        """Publish the events for which their queues have space. Return how many made a queue drop another."""
         with suppress(StoreError):
             members = await self._store.members(SUBSCRIPTIONS)
             self._subscriptions = [member.split(" ") for member in sorted(members)]
@@ -448,7 +449,11 @@ class SiteSubmissions:
             self._center.unconfirmed_events -= reserved
         if not displaced and len(errors) < len(items):
             self._paused_at = math.inf
-        return displaced
+        return displaced if self._drops_events else 0
+
+    @property
+    def _drops_events(self) -> bool:
+        return self._center.settings.events.overflow == "drop-head"
 
     async def _read_event(self, item: Item, body: bytes) -> EventMessage:
         event = decode(body, EventMessage, item.content_type)
@@ -469,7 +474,7 @@ class SiteSubmissions:
         return event
 
     async def _take_room(self, queue: str, room: dict[str, tuple[int, bool]]) -> bool:
-        """Reserve space for an event, and return whether it displaces another. Raises `QueueFull` if it must wait."""
+        """Reserve space for an event, and return whether it overflows the queue. Raises `QueueFull` if it must wait."""
         center = self._center
         deadline = loop_time() + ROOM_WAIT_S
         while queue not in room:
@@ -489,6 +494,10 @@ class SiteSubmissions:
         if free <= 0 and must_wait:
             self._paused_at = min(self._paused_at, loop_time())
             raise QueueFull(f"the central queue {queue} is full, because its handler is slow")
+        # Stop before the broker rejects the event, because each retry would reach the other groups again.
+        if -free >= EVENTS_HEADROOM // 2 and not self._drops_events:
+            advice = f"start its subscribers, or run `{removal_command(queue)}`"
+            raise QueueFull(f"the central queue {queue} is full; {advice}")
         room[queue] = free - 1, must_wait
         return free <= 0
 

@@ -26,6 +26,7 @@ from fogactors.errors import (
 )
 from fogactors.features import messaging
 from fogactors.features.actors.files import message_holder, reply_holder
+from fogactors.features.messaging.groups import OwnGroups
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.service.client.base import Client
 from fogactors.service.nodes import Node, live_nodes
@@ -71,6 +72,7 @@ class DirectClient(Client):
         only_node: The node that runs every task, if the whole system runs in this process.
         hidden_arguments: The value of `[console] hide`.
         drain: A function that waits for the work running in this process, if it has workers.
+        own_groups: The queues of the service's event handlers.
     """
 
     service: str
@@ -83,6 +85,7 @@ class DirectClient(Client):
     only_node: Node | None = None
     hidden_arguments: tuple[str, ...] = ()
     drain: Callable[[], Awaitable[None]] | None = None
+    own_groups: OwnGroups = field(default_factory=OwnGroups)
     _events: messaging.EventBus | None = None
     _calls: messaging.RPCClient | None = None
     _opening: anyio.Lock = field(default_factory=anyio.Lock)
@@ -159,7 +162,12 @@ class DirectClient(Client):
         if self._events is None:
             async with self._opening:
                 self._events = self._events or await self._open(messaging.EventBus(self.session, source=self.service))
+        await self.ensure_groups(event)
         await self._events.publish_message(event)
+
+    async def ensure_groups(self, event: EventMessage) -> None:
+        """Declare the queues of the service's handlers for an event, in case no worker has started them yet."""
+        await self.own_groups.ensure(self.session.bus, self.store, event.event_type, PUBLISH_TIMEOUT_S)
 
     async def call(self, function: str, args: Raw, timeout_s: float) -> Raw:
         # Release the calling task's slot during the wait, because the remote function may need that slot.
