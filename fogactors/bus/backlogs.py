@@ -24,7 +24,7 @@ async def rabbitmq_backlogs(management_urls: Sequence[str], vhost: str) -> dict[
     for url in management_urls:
         try:
             async with Management.open(url, vhost) as management:
-                return {row["name"]: _backlog_of(row) for row in await management.queues()}
+                return {row["name"]: _backlog_of(row) for row in await management.lengths()}
         except BusError as error:
             failure = error
     raise failure

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -17,7 +17,6 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import httpx2
 
-from fogactors.bus.hosts import default_management_urls, parse_hosts
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError
 from fogactors.wire.definitions import policies, policy_definition, policy_name
 from fogactors.wire.inventory import Inventory, Policies, release_policies
@@ -242,9 +241,10 @@ class Management:
         """Return the queues reported by the management API. Their message counts may be up to 5 s old."""
         return await self._list("queues")
 
-    async def queue_names(self) -> list[str]:
-        """Return the names of the queues, without the cost of their statistics."""
-        return [row["name"] for row in await self._list("queues", "?disable_stats=true&columns=name")]
+    async def lengths(self) -> list[dict[str, Any]]:
+        """Return only the names and the message counts of the queues. This needs just the `management` tag."""
+        columns = "name,messages_ready,messages_unacknowledged,messages_dlx"
+        return await self._list("queues", f"?columns={columns}")
 
     async def members(self) -> list[dict[str, Any]]:
         """Return each queue's name, type and `members`, the nodes that should have a replica of it.
@@ -319,21 +319,6 @@ class Management:
         if response.status_code >= 500 and not (is_check and response.status_code == 503):  # A failed check is a 503.
             raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
         return response.json() if response.content else None
-
-
-async def list_queues(url: str, management_url: str) -> list[str]:
-    """Return the names of a broker's queues. If `management_url` is empty, it is derived from the AMQP `url`.
-
-    Raises:
-        BusUnavailable: No management API responded.
-        AccessRefused: The API rejected the login.
-    """
-    urls = [management_url] if management_url else list(default_management_urls(url).values())
-    for candidate in urls:
-        with suppress(BusUnavailable):
-            async with Management.open(candidate, parse_hosts(url).vhost) as management:
-                return await management.queue_names()
-    raise BusUnavailable("the management API is unavailable; check [bus] management_url")
 
 
 def _is_api_response(response: httpx2.Response) -> bool:

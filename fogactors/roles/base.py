@@ -67,10 +67,6 @@ class WorkerPart:
     ready: defaultdict[str, anyio.Event] = field(default_factory=lambda: defaultdict(anyio.Event))
 
 
-async def _no_queues() -> list[str]:
-    return []
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleContext:
     """The configuration and dependencies of a role. Each program creates one context.
@@ -99,7 +95,6 @@ class RoleContext:
         broker_url: The broker's AMQP URL, or an empty string if the broker is embedded.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
         topology: The configured exchanges, queues, bindings and policies.
-        list_queues: Returns the names of the broker's queues, according to its management API. Raises `BusError`.
         reloaded: The newer definitions and topology that a sentinel applies. The CLI updates them.
     """
 
@@ -129,7 +124,6 @@ class RoleContext:
     broker_node: Callable[[], str] = lambda: ""
     broker_problems: Callable[[], Mapping[BrokerProblem, str]] = dict
     executors: tuple[str, ...] = ()
-    list_queues: Callable[[], Awaitable[list[str]]] = _no_queues
     services: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()
     process: str = "heartbeat"

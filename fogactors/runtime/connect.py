@@ -30,6 +30,7 @@ from fogactors.errors import (
     AccessRefused,
     BrokerUnsupported,
     BusUnavailable,
+    ConfigError,
     StoppedAtBoot,
     StoreRejected,
     StoreUnavailable,
@@ -113,6 +114,7 @@ class Clients:
 
         Raises:
             BusError: The management API is unavailable, or has rejected the login.
+            ConfigError: The broker is `fogactors up` in another process, or the management URL is invalid.
         """
         bus = self.settings.bus
         if bus.is_embedded:
@@ -120,6 +122,8 @@ class Clients:
 
             depths = embedded_broker(bus.url).depths().values()
             return {depth.name: QueueBacklog(depth.ready, depth.unsettled, depth.stalled) for depth in depths}
+        if self.settings.uses_up:
+            raise ConfigError("only the reaper inside `fogactors up` can list its queues")
         urls = [bus.management_url] if bus.management_url else list(default_management_urls(bus.url).values())
         return await rabbitmq_backlogs(urls, parse_hosts(bus.url).vhost)
 

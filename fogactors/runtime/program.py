@@ -39,7 +39,6 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.worker import EXECUTOR
-from fogactors.util.clock import is_simulated
 from fogactors.wire import Topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, topology_for_roles
 
@@ -282,13 +281,6 @@ def role_context(
 
         return serve_metrics(settings.metrics.host, settings.metrics.port, reports)
 
-    async def list_queues() -> list[str]:
-        if settings.uses_up or is_simulated():  # Neither has a management API.
-            return []
-        from fogactors.bus import management  # Only the reaper needs the HTTP library.
-
-        return await management.list_queues(settings.bus.url, settings.bus.management_url)
-
     return RoleContext(
         node=settings.node.name,
         service=service,
@@ -314,7 +306,6 @@ def role_context(
         broker_url="" if settings.bus.is_embedded else settings.bus.url,
         definitions=lambda queues: broker_definitions(settings, queues=queues),
         topology=topology_of(settings),
-        list_queues=list_queues,
     )
 
 

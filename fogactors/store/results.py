@@ -126,7 +126,7 @@ class ResultOperations(Operations):
             is_provisional=is_provisional,
             mark=result.submission or "",
             chunks=chunks_of(finished),
-            is_discarded=result.state == "cancelled" and not task_id.endswith(FLOW),
+            is_discarded=_is_discarded(result),
             **_storing(result, result.result_ttl or ttl_s),
         )
         if reply == MUST_WAIT:
@@ -301,6 +301,11 @@ class ResultOperations(Operations):
                 keep_ms=ttl_ms(PENDING_TTL_S),
                 members=members[start : start + FINISHED_BATCH],
             )
+
+
+def _is_discarded(result: TaskResult) -> bool:
+    """Return whether a cancelled result was created from the task's message. A flow has one message for each step."""
+    return result.state == "cancelled" and result.created is not None and not result.task_id.endswith(FLOW)
 
 
 def done_channel(task_id: str) -> str:

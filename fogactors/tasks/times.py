@@ -10,8 +10,6 @@ from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
 _DAY_S: Final = 86_400.0
 
-FOREVER_S: Final = 100 * 365 * 86_400.0
-
 SETTLE_MARGIN_S: Final = 60.0
 """The safety margin between the maximum time limit and the broker's consumer timeout, in seconds.
 

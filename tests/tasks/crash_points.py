@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import AsyncMock
 
 import anyio
 from msgspec.structs import replace
@@ -282,7 +283,7 @@ def context_of(
         registry=crash_tasks.registry,
         store=store,
         create_bus=create_bus,
-        read_backlogs=anyio.sleep_forever,
+        read_backlogs=AsyncMock(return_value={}),
         create_pool=ProcessPool,
         executor=lambda tier: ExecutorConfig(node="node", tier=tier, unknown_for_s=2.0, **settings),
         now=now,

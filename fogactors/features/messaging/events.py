@@ -123,8 +123,8 @@ class EventBus(Connected, EventBusOptions):
             await bus.publish("fabrication.print.started", {"job_id": "print_123"})
 
     Attributes:
-        broker: A broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or an open session to share. Defaults
-            to `memory://`, an in-process broker.
+        broker: A broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or an open session to share.
+            `memory://` selects an in-process broker.
         source: The publisher's name, which is included in each event and used as the connection name.
         events: The destination for all telemetry events, including `MessageRetried`, `MessageDeadLettered`,
             `EventGroupFull` and actor events. If it is omitted, failures are logged.
@@ -135,7 +135,7 @@ class EventBus(Connected, EventBusOptions):
         ConfigError: An option is invalid.
     """
 
-    broker: str | Session = MEMORY
+    broker: str | Session
     source: str = field(kw_only=True)
     events: Events | None = field(default=None, kw_only=True)
     handled: dict[str, OrderedDict[str, float]] | None = field(default=None, kw_only=True)

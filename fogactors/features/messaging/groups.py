@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
+from msgspec.structs import replace
 
 from fogactors.bus.base import Bus
 from fogactors.errors import AccessRefused, BusError, QueueMissing, StoreError, TopologyMismatch
@@ -16,7 +17,7 @@ from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.payloads.client import Payloads
-from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.index import Holder, event_holder
 from fogactors.tasks.payloads.references import has_references
 from fogactors.util.clock import loop_time
 from fogactors.wire.messages import DeadLetter, EventMessage
@@ -54,6 +55,13 @@ async def hold_files(payloads: Payloads, event: EventMessage, dead_letter: DeadL
     """Keep the payloads of an event for its dead letter."""
     if has_references(event.data):
         holder = Holder(dead_letter.id, "dead", generation=dead_letter.generation, ttl_s=0)
+        await payloads.renew(payloads.known_references(event.data), holder)
+
+
+async def renew_files(payloads: Payloads, event: EventMessage, delay_s: float) -> None:
+    """Keep the payloads of an event that is about to wait in a delay queue, where the reaper does not count it."""
+    if has_references(event.data):
+        holder = replace(event_holder(event.event_id), delay_s=delay_s)
         await payloads.renew(payloads.known_references(event.data), holder)
 
 

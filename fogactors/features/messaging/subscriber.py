@@ -37,7 +37,7 @@ from fogactors.core import ChildSpec
 from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
 from fogactors.features.messaging.consumer import ConcurrentConsumer
 from fogactors.features.messaging.event import Event, dead_letter_of, event_of
-from fogactors.features.messaging.groups import hold_files
+from fogactors.features.messaging.groups import hold_files, renew_files
 from fogactors.features.messaging.log_events import EventGroupFull
 from fogactors.features.messaging.retry_clock import RetryClock
 from fogactors.store import Store
@@ -617,6 +617,8 @@ class Subscriber(ConcurrentConsumer):
             changes["delay"] = self._clock.delay(wait_s, step)
         elif wire.delay is not None:
             changes["delay"] = None
+        if (payloads := self._event_bus.session.payloads) is not None:
+            await renew_files(payloads, wire, wait_s)
         await self._delay(delivery, amend(delivery.body, changes, delivery.content_type), wire.correlation_id, step)
 
     async def _retry_soon(self, delivery: Delivery, wire: EventMessage, wait_s: float, start_by: float) -> None:

@@ -88,14 +88,9 @@ class OverflowKeeper(Actor[Any]):
                 await within(self._timings.store_timeout_s, store.join(SUBSCRIPTIONS, member_of(queue)))
 
     async def _list_broker(self) -> list[str]:
-        if self._bus.is_in_process:
-            from fogactors.embedded.broker.client import broker_of  # A separate reaper does not need this package.
-
-            broker = broker_of(self._bus)
-            return [] if broker is None else list(broker.queues)
         if self._may_use_api:
             try:
-                return await self._context.list_queues()
+                return list(await self._context.read_backlogs())
             except AccessRefused, ConfigError:
                 self._may_use_api = False  # The broker would log each rejected request.
             except BusError:

@@ -64,7 +64,7 @@ from fogactors.roles.dlq.topology_keeper import TopologyKeeper
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.budget import Backpressure, FlowBackpressure
-from fogactors.store.pending import Horizon
+from fogactors.store.pending import FOREVER_S, Horizon
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
@@ -83,8 +83,9 @@ from fogactors.tasks.executor.settle import announce, dead_lettered
 from fogactors.tasks.history import HistoryConfig, HistoryWriter, state_of
 from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.index import Holder, PayloadIndex
 from fogactors.tasks.payloads.reaper import PayloadReaper
-from fogactors.tasks.times import FOREVER_S
+from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.inventory import permanent
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
@@ -269,6 +270,7 @@ class DLQReaper(ConsumerActor):
         if not held.stored:
             if self._ledger.is_full:
                 raise QueueFull("the dead-letter budget is used up")
+            await self._hold_files(dead_letter)
             await self._store_dead_letter(dead_letter)
             held.stored = True
             # If an executor dead-lettered the task, that executor has already emitted the event.
@@ -277,6 +279,13 @@ class DLQReaper(ConsumerActor):
         if self._dlq.policy(dead_letter.reason).replays(dead_letter):
             await self._replay(held, dead_letter)
         await delivery.ack()
+
+    async def _hold_files(self, dead_letter: DeadLetter) -> None:
+        """Keep the files of a dead letter whose ID was extended. Those of the others are held under their task's ID."""
+        if dead_letter.task_id not in (None, dead_letter.id) and has_references(dead_letter.body):
+            ids = [reference.id for reference in find_references(dead_letter.body)]
+            holder = Holder(dead_letter.id, "dead", generation=dead_letter.generation)
+            await self._breaker.try_call(partial(PayloadIndex(self._store).hold, holder, 0, ids, is_forced=True))
 
     async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str) -> None:
         starts = await self._breaker.try_call(self._store.count_starts, start_of(task))

@@ -22,11 +22,12 @@ from fogactors.store.pending import Horizon, PendingStore
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.payloads.index import PayloadIndex
 from fogactors.wire.messages import Heartbeat
-from fogactors.wire.topology import DLQ, EVENTS_PREFIX, RESULTS_PENDING, delayed_s, is_delay_queue
+from fogactors.wire.topology import DLQ, DLQ_COPY, EVENTS_PREFIX, RESULTS_PENDING, delayed_s, is_delay_queue
 from fogactors.wire.work import work_delay_queue
 
 REVIEW_EVERY_MS: Final = 6 * 3600 * 1000
 """The interval between reviews. Each of them scans the store's keys."""
+NEARLY_FULL: Final = 0.9
 LATE_S: Final = 3600.0
 """The age at which a timer or a site's backlog counts as waiting, in seconds.
 
@@ -84,11 +85,14 @@ class Reclaimer(Actor[None]):
 
     async def _advance(self, now_ms: int) -> None:
         queues = await self._read_backlogs()
-        tasks = await self._places_in_store()
-        events: dict[str, Occupancy] = {}
+        memory = await self._store.budget.usage()
+        # A full index omits new dead letters, which still need their data.
+        is_index_full = memory.kinds["dead_letters"] >= NEARLY_FULL * memory.limits["dead_letters"]
+        events: dict[str, Occupancy] = {"dead-letter index": "waiting" if is_index_full else "empty"}
+        tasks = events | await self._places_in_store()
         for name, backlog in queues.items():
             occupancy = _occupancy(name, backlog)
-            is_shared = name == DLQ or bool(delayed_s(name))
+            is_shared = name in (DLQ, DLQ_COPY) or bool(delayed_s(name))
             if is_shared or name.startswith(EVENTS_PREFIX):
                 events[name] = occupancy
             if is_shared or _has_tasks(name, queues):

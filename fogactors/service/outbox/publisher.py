@@ -24,7 +24,7 @@ from typing import Final
 
 from msgspec import json
 
-from fogactors.errors import BusUnavailable, ConfigError, FogError, StoreError, UsageError
+from fogactors.errors import BusUnavailable, ConfigError, FogError, IdempotencyConflict, StoreError, UsageError
 from fogactors.roles.background import OUTBOX_JOB
 from fogactors.service.background import CLEANUP_S, BackgroundJob
 from fogactors.service.client.direct import DirectClient
@@ -89,6 +89,7 @@ class OutboxPublisher:
         self._woken: set[asyncio.AbstractEventLoop] = set()
         self._connecting: threading.Thread | None = None
         self._has_read_table = False
+        self._is_worker = False
 
         self._connection.before_close.append(self._finish)
         _add_jobs(service.internals.background_jobs, on, sweeper=self._sweep, monitor=self._monitor)
@@ -139,6 +140,7 @@ class OutboxPublisher:
                 raise FogError(f"the outbox cannot publish {stalled} of its rows; see the table's error column")
 
     async def _sweep_once(self) -> None:
+        self._is_worker = True
         error = await asyncio.shield(self._start())
         if error is not None:
             raise error
@@ -229,7 +231,7 @@ class OutboxPublisher:
         if not rows:
             return False
 
-        publishes = (self._connection.run(partial(_publish, row)) for row in rows)
+        publishes = (self._connection.run(partial(_publish, row, is_worker=self._is_worker)) for row in rows)
         errors = await asyncio.gather(*publishes, return_exceptions=True)
         failed = {row: error for row, error in zip(rows, errors, strict=True) if error is not None}
         finished = await self._connection.run(_store_time)
@@ -297,13 +299,18 @@ async def _has_expired(work: SavedWork, client: DirectClient) -> bool:
     return False
 
 
-async def _publish(row: LeasedRow, client: DirectClient) -> None:
+async def _publish(row: LeasedRow, client: DirectClient, *, is_worker: bool) -> None:
     work: SavedWork = _decoder.decode(row.body)
     if row.attempts > 1 and await _has_expired(work, client):
         return
     match work:
         case SavedTask():
-            await client.publish_task(work.task)
+            try:
+                await client.publish_task(work.task)
+            except IdempotencyConflict as conflict:
+                if not is_worker:  # A client may not publish dead letters, so it leaves the row to a sweep.
+                    raise
+                await client.submitter.dead_letter(work.task, conflict)
         case SavedFlow():
             with correlated(work.correlation_id):
                 await client.publish_flow(work.outline)

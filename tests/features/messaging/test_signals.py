@@ -41,7 +41,7 @@ EVERYTHING = """
     async def main():
         async with (
             ActorSystem() as system,
-            EventBus(source="shop") as bus,
+            EventBus("memory://", source="shop") as bus,
             TaskQueue("memory://", "jobs") as queue,
             RPCServer("memory://", "math") as server,
             RPCClient("memory://") as client,

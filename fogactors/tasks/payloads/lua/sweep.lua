@@ -55,7 +55,11 @@ local function remove_idle(since)
   return #ids == BATCH
 end
 
-local function horizon_of(holder) return (string.find(holder.name, '^event ') and events_ms or tasks_ms) or now end
+-- The name of an event's dead letter ends with its queue, to which a replay returns it.
+local function horizon_of(holder)
+  local is_event = string.find(holder.name, '^event ') or string.find(holder.name, '@events.', 1, true)
+  return (is_event and events_ms or tasks_ms) or now
+end
 
 -- Returns whether a holder's message may still be pending. Other holders, such as uploads, have shorter TTLs.
 local function may_be_pending(holder)
