@@ -47,6 +47,7 @@ bindings = ["shop.events #"]
 
 [policies."events.shop."]
 max_length = 3
+overflow = "drop-head"
 """
 COUNT = "24 exchanges, 38 queues, 29 bindings"
 UNCHANGED = {"mended": 0, "left": []}
