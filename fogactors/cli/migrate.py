@@ -12,11 +12,13 @@ import typer
 from msgspec.structs import replace
 
 from fogactors import errors
+from fogactors.bus.base import Bus
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, in_loop, load_settings, print_result
 from fogactors.embedded.journal import NAME, Journal
-from fogactors.errors import ConfigError, FogError, RemoteError
+from fogactors.errors import AccessRefused, ConfigError, FogError, RemoteError
 from fogactors.features.messaging.rpc_client import RPCClient
+from fogactors.features.messaging.session import Session
 from fogactors.ops.migrate import MIGRATION, MigrationProgress, MigrationStep, run_step
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.settings import Settings, updated, with_tls
@@ -24,6 +26,7 @@ from fogactors.runtime.discovery import data_directory, find_for_command, use
 from fogactors.runtime.embedded import embedded_servers
 from fogactors.runtime.instance import running_instance
 from fogactors.wire.binary import format_size
+from fogactors.wire.topology import DLQ_LOCK
 from fogactors.wire.url import MEMORY, is_redis_url
 
 STEP_TIMEOUT_S: Final = 3600.0
@@ -107,6 +110,14 @@ def _explain_omissions(copied: MigrationProgress, last: MigrationProgress, *, ha
         print_stderr(f"{last.left + last.held:,} messages remain ({last.held:,} held by workers); retry later")
 
 
+async def _prevent_compaction(bus: Bus) -> None:
+    """Hold the compaction lock until the connection closes, because a compaction renumbers the dead letters."""
+    try:
+        await bus.open_exclusive(DLQ_LOCK, ())
+    except AccessRefused:
+        raise FogError("cannot migrate while the dead letters are being compacted; try again in a minute") from None
+
+
 @asynccontextmanager
 async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[RunStep]:
     """Yield a function that runs a migration step.
@@ -120,7 +131,8 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
             raise ConfigError(
                 "--to is the URL of the running `fogactors up`; specify the URL of the broker to migrate to"
             )
-        async with RPCClient(running.url, name="fogactors migrate") as client:
+        async with Session.open(running.url, "fogactors migrate") as session, RPCClient(session) as client:
+            await _prevent_compaction(session.bus)
 
             async def call(step: MigrationStep) -> MigrationProgress:
                 try:

@@ -35,7 +35,7 @@ from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.payloads.index import STATE
 from fogactors.util.clock import loop_time
-from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
+from fogactors.wire.topology import CANCELLATIONS, DLQ_COPY, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 from fogactors.wire.work import is_backup_queue
 
 if TYPE_CHECKING:
@@ -123,13 +123,15 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
         TopologyMismatch: The target broker lacks part of the topology.
         BusError, StoreError: The target broker or store rejected a request or is unavailable.
         FogError: A flow is still running. Flows cannot be copied, because workers would modify them during the copy.
-            For the same reason, no worker may be running the source's actors.
+            For the same reason, no worker may be running the source's actors, and no compaction may be unfinished.
     """
     if flows := store.execute("ZRANGE", "fog:flow:due", 0, -1):
         raise FogError(
             f"cannot migrate while flows are running (found {len(flows)}, including {flows[0].decode()}); "
             "wait for `fogactors up` to finish them, or cancel them"
         )
+    if DLQ_COPY in broker.depths():
+        raise FogError("cannot migrate until `fogactors up` has finished compacting the dead letters; try again then")
     paused = sorted(queue.decode() for queue in store.execute("SMEMBERS", PAUSED_QUEUES))
     if paused and step.store is None:
         raise ConfigError(

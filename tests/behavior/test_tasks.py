@@ -286,10 +286,10 @@ async def test_submits_with_same_idempotency_key_create_one_task(open_api, gate)
     gate.open()
     async with open_api(gate.hold, echo) as api:
         first = await api.submit(gate.hold, 1, idempotency_key="order-7")
-        second = await api.submit(gate.hold, 2, idempotency_key="order-7")
+        second = await api.submit(gate.hold, 1, idempotency_key="order-7")
         async with api.worker():
             assert await second.result(TIMEOUT_S) == 1
-            assert first == second == await api.submit(gate.hold, 3, idempotency_key="order-7")
+            assert first == second == await api.submit(gate.hold, 1, idempotency_key="order-7")
             assert await result_of(api.submit(gate.hold, 4, idempotency_key="order-8")) == 4
             assert await result_of(api.submit(echo, 5, idempotency_key="order-7")) == 5
         assert gate.started == [1, 4]

@@ -286,7 +286,7 @@ def test_tree_prints_the_specification(fog):
     code, out, _ = fog("tree", "--json")
     (reaper,) = [child for child in json.loads(out)["children"] if child["id"] == "dlq-reaper"]
     assert (code, reaper["strategy"], reaper["exceeded"]) == (0, "rest_for_one", "pause")
-    children = ["link", "topology", "history", "budget", "payloads", "reaper", "indexer", "flows"]
+    children = ["link", "topology", "history", "budget", "reclaimer", "payloads", "reaper", "indexer", "flows"]
     children += ["compactor", "overflow", "control"]
     assert [child["id"] for child in reaper["children"]] == children
     assert "tier-executor" in fog("tree")[1]

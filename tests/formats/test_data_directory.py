@@ -110,12 +110,19 @@ async def test_retry_reuses_saved_step(app: App):
     assert await result(app, "id-retried") == "saved"
 
 
+@pytest.mark.parametrize("data", ["0.3", "0.4"], indirect=True)
+@resumed
+async def test_key_without_a_fingerprint_matches_any_request(app: App):
+    assert (await app.echo.options(idempotency_key="order").submit("other")).id == app.ids["once"]
+    assert await app.Cart.ref("ada").options(idempotency_key="order").ask(app.Cart.add, "other") == 1
+
+
 @resumed
 async def test_duplicates_are_detected(app: App):
-    assert (await app.echo.options(idempotency_key="order").submit("again")).id == app.ids["once"]
+    assert (await app.echo.options(idempotency_key="order").submit("once")).id == app.ids["once"]
     assert (await app.unique.submit("unique")).id == app.ids["unique"]
     if "compact" in app.ids:  # Version 0.3 has no compact records.
-        assert (await app.echo.options(idempotency_key="compact").submit("again")).id == app.ids["compact"]
+        assert (await app.echo.options(idempotency_key="compact").submit("compact")).id == app.ids["compact"]
 
 
 @resumed
@@ -150,7 +157,7 @@ async def test_unhandled_event_is_delivered(app: App):
 @resumed
 async def test_actor_keeps_its_state_and_replies(app: App):
     cart = app.Cart.ref("ada")
-    assert await cart.options(idempotency_key="order").ask(app.Cart.add, "duplicate") == 1
+    assert await cart.options(idempotency_key="order").ask(app.Cart.add, "tea") == 1
     assert await cart.ask(app.Cart.add, "milk") == 2
     assert await items(app, "ada") == ["tea", "milk"]
 

@@ -21,6 +21,7 @@ from tests.formats.structs import REQUIRED, describe_structs, described_classes
 SOURCE = Path(fogactors.__file__).parent
 FILES = ("structs.txt", "records.txt")
 
+FLOW_KEYS = "".join(rf"\nfog:flow:#_#.flow{part}" for part in ("", ":open", ":pending", ":ready", ":taken"))
 RETIRED = {
     # These structs are now dataclasses, which are also encoded as objects.
     "cancellation: object",
@@ -43,6 +44,16 @@ RETIRED = {
     'site_report.failures[].traceback: str(max_length=1000) = ""',
     # The default was raised, and also applies to stored schedules. An older worker still drops a run after a day.
     "schedule.definition.timing.missed_within_s: float = 86400.0",
+    # An item has an optional fourth element, the fingerprint of its request.
+    "actor_store_batch.3:items: list[tuple[str, str, str]] (required)",
+    # These times are now a century later, which the shapes do not recognize as times. Earlier ones are still read.
+    "hash fog:budget:usage [steps <unix ms>] = #",
+    "zset fog:budget:buckets [steps <unix ms>] = <unix ms>",
+    "zset fog:cancelled [#:#] = <unix ms>",
+    # The scenario's failed flow has a dead letter, so it gets these unchanged records only after that has been handled.
+    "hash fog:flow:#_#.flow [indexed] = #",
+    f"list fog:budget:recent = <unix ms> <unix ms> #{FLOW_KEYS}",
+    f"zset fog:budget:evictable [<unix ms> <unix ms> #{FLOW_KEYS}] = #",
 }
 """The lines of released golden files that no longer apply. Explain why each change is compatible."""
 
@@ -82,7 +93,7 @@ UNRECORDED = """
     fog:cluster: fog:cluster:blank: fog:cluster:recovering fog:cluster:stopping fog:cluster:watch fog:incarnation:
     rabbitmq:cluster:members rabbitmq:node: fog:limit:dismissed: fog:limit:idle fog:limit:state: fog:limit:statuses
     fog:limit:keyed fog:limit:keys: fog:limit:names fog:limit:permits: fog:limit:rule: fog:limit:tickets:
-    fog:limit:waiting:
+    fog:limit:waiting: fog:payload:outboxes
 """
 """The keys that the scenario does not write. Most need a fault, a cluster or 0.3. Only their names are checked."""
 

@@ -38,7 +38,7 @@ from fogactors.runtime.config.settings import Settings
 from fogactors.store import PAUSED_QUEUES
 from fogactors.wire import fog_topology
 from fogactors.wire.messages import TaskResult
-from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
+from fogactors.wire.topology import DLQ_COPY, DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
 from tests.features.limits.holder import Holder, entry
@@ -236,6 +236,13 @@ async def test_service_queues_are_created_on_new_broker(services):
         assert (await up.move("queues")).counts == {"work.bakery": 1}
         assert await bus.check(work_topology("bakery")) == []
         assert (await bus.inspect("work.bakery")).ready == 1
+
+
+async def test_unfinished_compaction_prevents_migration(services):
+    async with running(services) as up:
+        up.broker.declare(Topology(queues=(Queue(DLQ_COPY),)))
+        with raises(FogError, "compacting"):
+            await up.move("letters")
 
 
 async def test_dead_letters_are_copied_incrementally(services):

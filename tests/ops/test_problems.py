@@ -182,16 +182,15 @@ def with_memory(**changed) -> list[str]:
     return told(store=replace(WELL.store, memory=replace(MEMORY, **changed)))
 
 
-def test_low_store_memory_is_reported_before_results_are_evicted():
+def test_store_that_is_filled_with_results_is_not_a_problem():
     assert with_memory() == []
-    assert with_memory(used=330 * MIB, pressure=0.64) == [Mentions("store_nearly_full", "330.0", "512.0")]
+    assert with_memory(used=330 * MIB, pressure=0.64) == []
 
 
 def test_low_store_memory_suggests_a_fix_for_the_largest_data():
-    [results] = with_memory(pressure=0.64, kinds={"results": 200 * MIB, "idempotency_keys": 100 * MIB}, limits={})
-    [keys] = with_memory(pressure=0.64, kinds={"results": 100 * MIB, "idempotency_keys": 200 * MIB}, limits={})
-    assert results == Mentions("store_nearly_full", "result_ttl")
-    assert keys == Mentions("store_nearly_full", "idempotency keys", "unique_s")
+    kinds = {"results": 10 * MIB, "flows": 100 * MIB, "idempotency_keys": 220 * MIB}
+    problems = with_memory(used=360 * MIB, pressure=0.7, kinds=kinds, limits={})
+    assert problems == [Mentions("store_nearly_full", "360.0", "512.0", "idempotency keys", "unique_s")]
 
 
 def test_eviction_is_reported_with_effective_retention():

@@ -236,7 +236,7 @@ async def test_remote_error_keeps_its_details_in_child_process():
 
 @lab.task(process=True)
 def submit_duplicate() -> None:
-    lab.blocking.submit(double.options(id="second", idempotency_key="key"), 2)
+    lab.blocking.submit(double.options(id="second", idempotency_key="key"), 1)
 
 
 async def test_custom_id_of_a_duplicate_from_child_process_has_a_result():

@@ -289,7 +289,7 @@ async def test_copying_or_pickling_a_handle_produces_its_task_id():
 
 async def test_prepared_call_is_submitted_with_its_options():
     async with shop.testing():
-        first, second = [await shop.submit(charge.options(idempotency_key="k").call(order)) for order in "ab"]
+        first, second = [await shop.submit(charge.options(idempotency_key="k").call("a")) for _ in range(2)]
         assert (await first.result(5), second.id) == ({"a": 100}, first.id)
 
 

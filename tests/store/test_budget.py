@@ -149,7 +149,7 @@ async def test_backpressure_admits_results_gradually(store, keyspace):
 
 
 @pytest.mark.expensive
-@pytest.mark.parametrize("ttl_s", [600, DAY])
+@pytest.mark.parametrize("ttl_s", [600, 30 * DAY])
 async def test_busy_task_does_not_displace_rare_results(store, keyspace, ttl_s):
     await store.record(result("b-1", result_ttl=ttl_s))
     await overflow(store, keyspace)
@@ -157,7 +157,7 @@ async def test_busy_task_does_not_displace_rare_results(store, keyspace, ttl_s):
 
 
 async def test_burst_does_not_evict_a_few_small_results(store, keyspace):
-    await store.record(replace(result("b-1", result_ttl=DAY), value=None))
+    await store.record(replace(result("b-1", result_ttl=30 * DAY), value=None))
     keyspace.now += 3600
     await fill(lambda number: store.record_new([result(f"a-{number}")]))
     assert await store.finished(["b-1"]) == ["b-1"]
@@ -202,7 +202,7 @@ async def test_effective_retention_is_the_lowest_of_all_ttls(store, keyspace):
 async def test_expired_results_are_uncounted_behind_longer_lived_ones(store, keyspace):
     await store.record(result("b-1", result_ttl=DAY))
     before = (await store.budget.usage()).kinds["results"]
-    await store.record(result("a-1"))
+    await store.record(result("a-1", result_ttl=900))
     keyspace.now += 901
     await store.budget.trim()
     assert (await store.budget.usage()).kinds["results"] == before
@@ -221,10 +221,10 @@ async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
     await store.start_attempt(AttemptStart("b-1", 0, 1, "", 0, "w:1"), ttl_s=DAY)
     await StepStore(store).put("b-1", "charge", "1", DAY)
     await store.record(result("b-1"))
-    await StepStore(store).expire("b-1", 900)
+    await StepStore(store).expire("b-1", DAY)
     await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.cancel(flows.result(0, "cancelled"))
-    await FlowStore(store).close(flows.ID, 900)
+    await FlowStore(store).close(flows.ID, DAY)
     await overflow(store, keyspace)
     assert keyspace.keys("*b-1*") + keyspace.keys("*.flow*") == []
     assert await store.cancelled() == {flows.ID: 0}
@@ -254,7 +254,7 @@ async def test_failed_flow_is_evicted_after_it_was_reopened(store, keyspace, is_
 async def test_failed_flow_is_evicted_as_a_whole(store, keyspace):
     await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.record(flows.result(1, "failed"))
-    await FlowStore(store).close(flows.ID, 1, 0, failed_ttl_s=900)
+    await FlowStore(store).close(flows.ID, 1, 0, failed_ttl_s=DAY)
     assert (await store.budget.usage()).kinds["flows"] == 0
     await overflow(store, keyspace)
     assert keyspace.keys("*.flow*") == []
@@ -324,7 +324,7 @@ async def test_new_idempotency_keys_are_rejected_and_existing_ones_kept(store, k
 
 async def overflow_slowly(store: Store, keyspace: Small) -> None:
     for number in range(150):
-        await store.record_new([result(f"a-{number}")])
+        await store.record_new([result(f"a-{number}", result_ttl=900)])
         keyspace.now += 3
 
 

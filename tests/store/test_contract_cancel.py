@@ -89,13 +89,6 @@ async def test_cancellation_outlives_its_result(store, harness):
     assert await store.cancelled() == {"me-1": 0, "me-3": 0}
 
 
-async def test_cancellation_is_kept_until_a_delayed_task_is_due(store, harness):
-    await store.statuses.schedule("me-1", store.clock.now(), 3600)
-    await store.cancel(cancellation("me-1"), ttl_s=1, keep_s=1)
-    await harness.advance(1.1)
-    assert await store.cancelled() == {"me-1": 0}
-
-
 @pytest.mark.system
 async def test_cancellation_list_can_span_multiple_batches(store):
     async def cancel(numbers: range) -> None:

@@ -184,6 +184,11 @@ def misbehave(how: str) -> object:
             raise AssertionError(how)
 
 
+@task(registry=registry, retry=RetryPolicy(attempts=2, first_s=1.1, jitter=False))
+async def retried_in_a_second() -> None:
+    raise ConnectionError("planned")
+
+
 @task(registry=registry, retry=RetryPolicy(attempts=3, first_s=0.2, jitter=False))
 async def flaky(name: str, failures: int) -> int:
     began(name)

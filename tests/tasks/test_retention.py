@@ -47,7 +47,7 @@ async def test_task_sets_the_ttl_of_its_result(fails):
         handles = await shop.submit_many([page.call(1), report.call(fails)] * 5)
         for handle in handles:
             await handle.outcome(30)
-        assert [round(ttl_s(fog, handle) / 900) for handle in handles] == [1, 4] * 5
+        assert [round(ttl_s(fog, handle) / HOUR) for handle in handles] == [24, 1] * 5
 
 
 async def test_result_ttl_applies_to_result_delayed_by_store_outage():
@@ -67,14 +67,13 @@ async def test_flow_uses_result_ttl_of_its_last_step():
         assert ttl_s(fog, flow) > 900
 
 
-@pytest.mark.parametrize(("last", "expected_s"), [(report.call(), HOUR), (gather([report.call()]), 900)])
+@pytest.mark.parametrize(("last", "expected_s"), [(report.call(), HOUR), (gather([report.call()]), 24 * HOUR)])
 async def test_result_of_failed_flow_is_kept_as_long_as_a_successful_one(last, expected_s):
     async with shop.testing() as fog:
         flow = await chain(report.options(result_ttl=60).call(fails=True), last).submit()
         assert (await flow.outcome(30)).state == "failed"
         await eventually(lambda: not fog.store.keys("fog:flow:due"), "the flow to be closed", 30)
-        ttls = [ttl_s(fog, flow), fog.store.execute("TTL", f"fog:flow:{flow}")]
-        assert ttls == pytest.approx([expected_s, 7 * 86_400], abs=60)
+        assert ttl_s(fog, flow) == pytest.approx(expected_s, abs=60)
 
 
 @pytest.mark.parametrize("value", [0, -1, "60", True, float("nan")])
@@ -102,7 +101,7 @@ async def test_child_result_is_kept_until_its_parent_succeeds():
     async with service.testing() as fog:
         child_id = await (await parent.submit()).result(timeout=30)
         assert min(seen) > 24 * HOUR
-        await eventually(lambda: 0 < ttl_s(fog, child_id) <= 900, "the release", 30)
+        await eventually(lambda: 0 < ttl_s(fog, child_id) <= 24 * HOUR, "the release", 30)
 
 
 async def test_cancelling_between_attempts_releases_steps_and_holds():
@@ -122,7 +121,7 @@ async def test_cancelling_between_attempts_releases_steps_and_holds():
         await handle.cancel()
         fog.advance(60)
         await eventually(lambda: not fog.store.keys("fog:hold:*"), "the release", 30)
-        assert fog.store.execute("TTL", f"fog:steps:{handle}") <= 900
+        assert fog.store.execute("TTL", f"fog:steps:{handle}") <= 24 * HOUR
 
 
 async def test_result_is_kept_while_running_task_has_an_unread_handle():

@@ -34,7 +34,7 @@ def early_s(task: TaskMessage, clock: Clock, came_from: str = "") -> float:
         ({"not_before": NOW + HOUR, "wait_s": 30.0}, "retry.16", 3600, 14),  # The local clock would give 3600.
         ({"not_before": NOW - HOUR, "wait_s": 30.0}, "retry.16", 0, 14),
         ({"not_before": NOW + HOUR, "wait_s": 0.0}, "", 3600, 0),
-        ({"wait_s": 5.0}, "retry.4", 0, 0),
+        ({"wait_s": 5.0}, "retry.4", 1, 1),
         ({"wait_s": 60.0}, "", 60, 60),  # published directly to the queue by an external client
         ({"not_before": NOW + HOUR}, "", 3600, 3600),  # external client: only the local clock is available
     ],

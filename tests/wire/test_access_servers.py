@@ -350,7 +350,7 @@ async def test_task_queue_producer_and_consumer_have_separate_permissions(walled
         worker.register_handler("twice", fail_once)
         await worker.start()
         handle = await asker.submit("twice", 21, priority=8, idempotency_key="k")
-        assert await asker.submit("twice", 22, idempotency_key="k") == handle
+        assert await asker.submit("twice", 21, idempotency_key="k") == handle
         assert await handle.result(timeout=15) == 42
         late = await asker.submit("twice", 1, delay=600)
         assert (await late.cancel()).state == "cancelled"

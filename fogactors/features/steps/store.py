@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fogactors.errors import TaskResultError
+from fogactors.errors import StoreError, TaskResultError
 from fogactors.store.client import FeatureStore
 from fogactors.store.holds import HoldStore, holder_key
 from fogactors.store.pending import PendingStore
@@ -49,7 +49,7 @@ class StepStore(FeatureStore):
             StoreFull: The task has no steps yet, and steps have reached their share of the memory.
         """
         value = await _GET.run(self.transport, "read a step", steps=steps_key(task_id), name=name)
-        return None if value is None else value.decode()
+        return None if value is None else _text(name, value)
 
     async def put(self, task_id: str, name: str, value: str, ttl_s: float) -> str:
         """Store a step's value unless it already has one, and return the stored value.
@@ -73,7 +73,7 @@ class StepStore(FeatureStore):
                 f"{stored / (1 << 20):.1f} MiB ({TASK_SHARE:.0%} of the store's memory); store references to large "
                 "values, or split the task"
             )
-        return stored.decode()
+        return _text(name, stored)
 
     async def renew(self, task_id: str, ttl_s: float) -> None:
         """Keep an unfinished task's steps for at least `ttl_s` seconds."""
@@ -105,3 +105,10 @@ def expiry_follow_up(task_id: str, ttl_s: float, on_reply: Callable[[int | None]
 
 def steps_key(task_id: str) -> str:
     return PREFIX + task_id
+
+
+def _text(name: str, value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError as error:
+        raise StoreError(f"cannot decode JSON in the result of step {name!r}: {error}") from None

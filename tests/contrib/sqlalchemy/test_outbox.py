@@ -180,8 +180,20 @@ async def test_duplicate_key_resolves_to_the_first_result(app: App):
     keyed = app.echo.options(idempotency_key="key")
     async with app.service.testing():
         await keyed.submit("first")
-        second = await app.commit(keyed.call("second"))
+        second = await app.commit(keyed.call("first"))
         assert await second.result(TIMEOUT_S) == "first"
+        assert app.runs == ["first"]
+
+
+async def test_key_of_a_different_request_becomes_a_dead_letter(app: App):
+    keyed = app.echo.options(idempotency_key="key")
+    async with app.service.testing() as fog:
+        await (await keyed.submit("first")).result(TIMEOUT_S)
+        second = await app.commit(keyed.call("second"))
+        with pytest.raises(TaskFailed, match="IdempotencyConflict"):
+            await second.result(TIMEOUT_S)
+        assert (await fog.dead_letters.wait_for()).id == second.id
+        assert app.runs == ["first"]
 
 
 async def test_task_may_return_a_flow(app: App):

@@ -859,7 +859,8 @@ async def test_only_new_idempotency_keys_are_rejected_at_their_share(shop):
         with pytest.raises(StoreFull, match="idempotency keys have reached their share"):  # noqa: PT012
             for number in range(100):
                 await box.options(idempotency_key=str(number)).ask(Box.put, "")
-        asks = (box.options(idempotency_key=key).ask(Box.put, "y") for key in ("new", "0", None))
+        texts = {"new": "y", "0": "", None: "y"}
+        asks = (box.options(idempotency_key=key).ask(Box.put, each) for key, each in texts.items())
         new, repeated, plain = await asyncio.gather(*asks, return_exceptions=True)
     assert (type(new), repeated, plain) == (StoreFull, text, text + "y")
 
@@ -1043,7 +1044,7 @@ async def test_backlog_of_keyed_messages_stays_within_their_share(shop):
         sent = await asyncio.gather(*(ref.tell(Box.put, "") for ref in refs[:-1]), refs[-1].ask(Box.put, ""))
         assert sent[-1] == text
         with pytest.raises(ResultExpired, match="already handled"):
-            await refs[-1].ask(Box.put, "again")
+            await refs[-1].ask(Box.put, "")
         assert await box.ask(Box.put, "") == text
 
 

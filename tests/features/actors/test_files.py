@@ -145,7 +145,7 @@ async def test_repeated_ask_receives_the_first_file(shop, app, cache):
         await fog.run_actors()
         await stored_after_sweep(fog)
         shutil.rmtree(cache)
-        assert (await album.ask(app.Album.add, photo("dog"))).path.read_text() == "CAT"
+        assert (await album.ask(app.Album.add, photo())).path.read_text() == "CAT"
 
 
 async def test_query_receives_a_file(shop, app):

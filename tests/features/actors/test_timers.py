@@ -222,7 +222,7 @@ async def test_idempotency_key_expires_with_its_setting(shop, monkeypatch):
     Log, _ = define_log(shop)
     monkeypatch.setenv("FOGACTORS_STORE__IDEMPOTENCY_TTL_S", "60")
     async with shop.testing() as fog:
-        for line, seconds in (("first", 50), ("repeat", 20), ("new", 0)):
+        for line, seconds in (("first", 50), ("first", 20), ("new", 0)):
             await Log.ref("k").options(idempotency_key="once").ask(Log.add, line)
             fog.advance(seconds)
         assert await Log.ref("k").ask(Log.read) == ["first", "new"]

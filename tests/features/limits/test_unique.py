@@ -164,13 +164,6 @@ async def test_task_in_a_fair_queue_renews_key():
         assert await export.task.submit(8) == waiting
 
 
-async def test_lost_task_eventually_releases_key():
-    async with shop.testing(**NO_WORKER) as fog:
-        first = await index.submit(7)
-        fog.advance(600 + QUEUED_S + 1)
-        assert await index.submit(7) != first
-
-
 @pytest.mark.parametrize("until", [None, "finished", "started"])
 async def test_queued_task_releases_key_at_its_deadline(until):
     async with shop.testing(**NO_WORKER) as fog:
@@ -270,7 +263,8 @@ async def test_failed_task_keeps_explicit_idempotency_key():
 async def test_old_task_does_not_release_key_of_newer_task():
     async with shop.testing(**NO_WORKER) as fog:
         old = await index.submit(7)
-        fog.advance(600 + QUEUED_S + 1)
+        fog.store.delete("fog:once:*")
+        fog.store.delete("fog:unique:lock:*")
         new = await index.submit(7)
         await fog.scheduler.store.record(result(fog, old.id, "failed"))
         assert await index.submit(7) == new

@@ -10,6 +10,7 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, Handle, Service, gather
+from fogactors.store.results import RESULT_TTL_S
 from fogactors.tasks.events import MessageDeadLettered, MessageRetried, TaskFinished
 from fogactors.testing import eventually
 from tests.support.errors import Mentions
@@ -98,7 +99,7 @@ async def test_stored_steps_expire_with_the_result_only_if_task_succeeds():
         kept = [handles[2].id]
 
         def long_lived() -> list[str]:
-            keys = [key for key in fog.store.keys("fog:steps:*") if fog.store.execute("TTL", key) > 900]
+            keys = [key for key in fog.store.keys("fog:steps:*") if fog.store.execute("TTL", key) > RESULT_TTL_S]
             return [key.removeprefix("fog:steps:") for key in keys]
 
         await eventually(lambda: long_lived() == kept, "the expiry")

@@ -122,7 +122,7 @@ async def test_drain_requeues_task_whose_result_lookup_hangs():
 async def test_drain_waits_for_tasks_that_are_being_finalized():
     """Cancelling a task between publishing its retry and acknowledging it would requeue it, creating a duplicate."""
     async with fog(drain_s=0.05, skip_delays=False) as system:
-        await system.submit(tasks.flaky, "a", 1)
+        await system.submit(tasks.retried_in_a_second)
         system.broker.faults.confirm_delay_s = 0.3
         await eventually(lambda: system.ready("retry.1") > 0, "the retry is on its way")
         await system.stop()

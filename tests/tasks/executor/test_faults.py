@@ -100,7 +100,7 @@ async def test_executor_waits_for_unavailable_broker():
 
 async def test_requeue_during_connection_loss_does_not_delay_restart():
     async with fog(publish_timeout_s=30, skip_delays=False) as system:
-        await system.submit(tasks.flaky, "a", 1)
+        await system.submit(tasks.retried_in_a_second)
         system.broker.faults.confirm_delay_s = 5
         await eventually(lambda: system.ready("retry.1") > 0, "a retry that is not yet confirmed")
         system.kill("tier-executor-light")

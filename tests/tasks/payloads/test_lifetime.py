@@ -76,8 +76,8 @@ async def test_argument_is_deleted_after_a_cancellation(service, measure):
 
 async def test_argument_of_a_duplicate_is_deleted(service, measure):
     async with service.testing() as fog:
-        for seed in (1, 2):
-            await (await measure.options(idempotency_key="once").submit(data(2, seed))).result(30)
+        for _ in range(2):
+            await (await measure.options(idempotency_key="once").submit(data(2))).result(30)
         await pass_time()
         assert is_empty(fog)
 
@@ -184,7 +184,7 @@ async def test_step_result_is_deleted_after_its_task(service):
     async def publish(ctx: Context = Context()) -> None:
         await ctx.step("draw", draw)
 
-    async with service.testing() as fog:
+    async with service.testing(result_ttl_s=900) as fog:
         await (await publish.submit()).result(30)
         await pass_time()
         assert parts(fog)
@@ -284,6 +284,7 @@ async def test_upload_is_rejected_instead_of_evicting_a_dead_letter(service, mea
         clear_cache()
         measure.is_broken = False
         await replay(fog)
+        await asyncio.sleep(1)
         assert await failed.result(30) == 5 * MIB
 
 
@@ -355,7 +356,7 @@ async def test_unused_error_handler_does_not_keep_its_argument(service, measure)
     @service.task
     async def alert(failure: FlowFailure, blob: bytes) -> None: ...
 
-    async with service.testing() as fog:
+    async with service.testing(result_ttl_s=900) as fog:
         await (await chain(measure.call(b"x")).on_error(alert.partial(blob=data(2))).submit()).result(30)
         await pass_time(3000)
         assert not parts(fog)

@@ -182,7 +182,7 @@ def test_queued_tasks_can_be_cancelled_and_deduplicated_by_key(backend: Blocking
     name = f"{word()}.tasks"
     with TaskQueue(backend.url, name, store=backend.store) as queue:
         one = queue.submit("work", 1, idempotency_key="order-7")
-        two = queue.submit("work", 2, idempotency_key="order-7", priority=10)
+        two = queue.submit("work", 1, idempotency_key="order-7", priority=10)
         assert one == two
         assert queue.size() == 1
         assert one.cancel().state == "cancelled"
