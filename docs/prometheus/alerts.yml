@@ -110,7 +110,7 @@ groups:
           summary: 'Queue {{ $labels.queue }} has a backlog of {{ $value | printf "%.0f" }} messages.'
           description: >-
             Start more workers. By default, tier and call queues reject new messages at 10,000, a service's queues
-            reject new messages at 1,000,000, and event queues drop their oldest messages at 100,000.
+            reject new messages at 1,000,000, and event queues dead-letter their oldest messages at 100,000.
             `fogactors queues` estimates how long the backlog will take to clear.
 
       - alert: FogactorsBrokerMemory

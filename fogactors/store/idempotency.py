@@ -66,6 +66,7 @@ class Claim(Struct, frozen=True):
 
 _CLAIM: Final = LuaScript("idempotency/claim")
 _CONFIRM: Final = LuaScript("idempotency/confirm")
+_REJECT: Final = LuaScript("idempotency/reject")
 _SWEEP: Final = LuaScript("idempotency/sweep")
 
 KeyRequest = tuple[str, str, float]
@@ -101,6 +102,10 @@ class IdempotencyOperations(Operations):
     async def confirm_many(self, requests: Sequence[KeyRequest]) -> None:
         """Confirm several claims in one request."""
         await self._run_for_keys("confirm an idempotency key", _CONFIRM, requests)
+
+    async def reject_claims(self, requests: Sequence[KeyRequest]) -> None:
+        """Record that the broker has rejected the claims' tasks. The next request keeps the ID, but may differ."""
+        await self._run_for_keys("reject an idempotency key", _REJECT, requests)
 
     async def sweep_keys(self, first: int) -> int:
         """Remove the expired records from `SWEEP_SHARDS` shards, and return the number of the next shard."""

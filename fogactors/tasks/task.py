@@ -605,7 +605,8 @@ class TaskDef[**P, R]:
         Raises `TaskArgumentError` if the arguments are invalid.
         """
         try:
-            return values.encode_arguments(self._arguments, args, kwargs)
+            has_key = self.settings.idempotency_key is not None
+            return values.encode_arguments(self._arguments, args, kwargs, sorts_sets=has_key)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 

@@ -13,6 +13,7 @@ import sys
 import typing
 from annotationlib import Format
 from contextlib import suppress
+from copy import copy
 from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
 from io import BytesIO, IOBase
@@ -119,6 +120,42 @@ def _canonical(value: Any) -> Any:
     if issubclass(kind, (list, tuple)):
         return list(map(_canonical, value))
     return value
+
+
+class _SortedSet(set[Any]):
+    """A set that encoders read in sorted order."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(set(self), key=fingerprint))
+
+
+class _SortedFrozenset(frozenset[Any]):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(set(self), key=fingerprint))
+
+
+def _with_sorted_sets(value: Any) -> Any:
+    """Return a value that has the same encoding, except that its sets are sorted."""
+    kind = cast("type[Any]", type(value))
+    if kind in (set, frozenset):
+        return _SortedSet(value) if kind is set else _SortedFrozenset(value)
+    if kind in (list, tuple):
+        return cast("Any", kind)(map(_with_sorted_sets, value))
+    if issubclass(kind, dict):
+        return {key: _with_sorted_sets(item) for key, item in value.items()}
+
+    if isinstance(value, Struct):
+        names, assign = value.__struct_fields__, msgspec.structs.force_setattr
+    elif is_dataclass(kind):
+        names, assign = [field.name for field in fields(kind)], object.__setattr__
+    elif _is_model(kind):
+        names, assign = list(kind.model_fields), object.__setattr__
+    else:
+        return value
+    duplicate = copy(value)
+    for name in names:
+        assign(duplicate, name, _with_sorted_sets(getattr(value, name)))
+    return duplicate
 
 
 def reason(error: BaseException) -> str:
@@ -537,12 +574,15 @@ class Arguments:
         """Resolve the parameter types immediately. Raises `ConfigError` in the same cases as `Decoder.validate`."""
         return self._decoder.validate()
 
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
-        """Encode the arguments of one call. Raises `ValueError` with a one-line message if they are invalid."""
+    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, sorts_sets: bool = False) -> Raw:
+        """Encode the arguments of one call. Raises `ValueError` with a one-line message if they are invalid.
+
+        Set `sorts_sets` for a call with an idempotency key, because the order of a set differs between processes.
+        """
         struct = self._struct or self.validate()
         try:
             sent = struct(*args, **kwargs)
-            raw = to_json(self._with_sorted_sets(sent))
+            raw = to_json(_with_sorted_sets(sent) if sorts_sets else sent)
             # The encoder does not check types, so decode its output to validate the arguments. An argument of the wrong
             # type then raises an error in the caller instead of producing a dead letter later.
             received = self._decoder.decode(raw)
@@ -551,14 +591,6 @@ class Arguments:
         except BAD_VALUE as error:
             raise ValueError(_explain(error)) from error
         return Raw(raw)
-
-    def _with_sorted_sets(self, arguments: Struct) -> Struct:
-        """Replace sets with sorted lists. Their order differs between processes, but a repeated request must match."""
-        for name in self.parameters:
-            value: Any = getattr(arguments, name)
-            if type(value) in (set, frozenset):
-                arguments = msgspec.structs.replace(arguments, **{name: sorted(value, key=to_json)})
-        return arguments
 
     def encode_partial(self, kwargs: dict[str, Any]) -> Raw:
         """Encode a subset of a call's arguments. Raises `ValueError` if they are invalid."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from hashlib import blake2b
+from typing import Final
 
 from msgspec import Raw, json
 
@@ -11,11 +12,19 @@ from fogactors.errors import IdempotencyConflict
 from fogactors.wire.unset import without_marks
 
 
+def _number(text: str) -> float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
+_decode: Final = json.Decoder(float_hook=_number).decode
+
+
 def request_fingerprint(name: str, args: Raw) -> str:
-    """Return a hash of a function's name and its encoded arguments, ignoring the order of the keys in objects."""
+    """Return a hash of a function's name and its encoded arguments, ignoring formatting and the order of keys."""
     encoded = without_marks(args)
     with suppress(ValueError, RecursionError):  # The consumer reports invalid arguments.
-        encoded = json.encode(json.decode(encoded), order="sorted")
+        encoded = json.encode(_decode(encoded), order="sorted")
     return blake2b(b"%b %b" % (name.encode(), encoded), digest_size=8).hexdigest()
 
 

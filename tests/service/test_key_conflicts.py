@@ -1,15 +1,19 @@
 """An idempotency key identifies one request. Another request with the same key is never dropped silently."""
 
 import asyncio
+from dataclasses import dataclass
+from unittest.mock import patch
 
 import pytest
-from msgspec import Raw, json
+from msgspec import Raw, Struct, json
+from pydantic import BaseModel
 
-from fogactors import Durable, IdempotencyConflict, Service, TaskFailed
+from fogactors import Durable, IdempotencyConflict, QueueFull, Service, TaskFailed
 from fogactors.features.actors.fallback import batch_item
 from fogactors.features.actors.store import ActorStore, Batch
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.wire.messages import ActorMessage
+from fogactors.wire.requests import request_fingerprint
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time]
 
@@ -38,8 +42,8 @@ class Cart(Durable):
     async def read(self) -> list[str]:
         return self.items
 
-    async def check_out(self, cents: int) -> str:
-        return (await pay.submit(cents)).id
+    async def check_out(self, cents: int, task_id: str | None = None) -> str:
+        return (await pay.options(id=task_id).submit(cents)).id
 
 
 async def test_task_with_different_arguments_is_rejected():
@@ -54,6 +58,52 @@ async def test_order_of_keys_and_sets_is_not_a_difference():
     async with shop.testing():
         first = await pay.submit(1, {"a": 1, "b": 2}, frozenset([0, 8]))
         assert await pay.options(priority="high").submit(1, {"b": 2, "a": 1}, frozenset([8, 0])) == first
+
+
+@dataclass(frozen=True, slots=True)
+class Tags:
+    numbers: frozenset[int]
+
+
+class TagStruct(Struct, frozen=True):
+    numbers: frozenset[int]
+
+
+class TagModel(BaseModel, frozen=True):
+    numbers: frozenset[int]
+
+
+@shop.task(name="tag")
+async def tag(record: Tags | None = None, struct: TagStruct | None = None, model: TagModel | None = None) -> None: ...
+
+
+@pytest.mark.parametrize(("name", "kind"), [("record", Tags), ("struct", TagStruct), ("model", TagModel)])
+async def test_order_of_a_nested_set_is_not_a_difference(name, kind):
+    async with shop.testing():
+        keyed = tag.options(idempotency_key="key")
+        first, second = [await keyed.submit(**{name: kind(numbers=frozenset(each))}) for each in ([0, 8], [8, 0])]
+        assert first == second
+
+
+async def test_whole_float_equals_its_integer():
+    assert request_fingerprint("f", Raw(b'{"x":1}')) == request_fingerprint("f", Raw(b'{"x":1.0}'))
+
+
+async def test_rejected_request_does_not_use_up_its_key():
+    async with shop.testing() as fog:
+        with patch.object(type(fog.bus), "publish", side_effect=QueueFull("full")), pytest.raises(QueueFull):
+            await pay.submit(1250)
+        assert await (await pay.submit(9900)).result(10) == 9900
+        with pytest.raises(IdempotencyConflict):
+            await pay.submit(1250)
+
+
+async def test_conflict_with_the_same_custom_id_does_not_end_the_first_task():
+    async with shop.testing(skip_delays=False) as fog:
+        first = await pay.options(id="order-7", delay_s=60).submit(1250)
+        await Cart.ref("ada").ask(Cart.check_out, 9900, "order-7")
+        assert await first.result(100) == 1250
+        assert [each.error.type for each in fog.dead_letters] == ["IdempotencyConflict"]
 
 
 async def test_key_of_version_0_4_matches_any_request():

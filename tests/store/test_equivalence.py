@@ -304,6 +304,7 @@ FEATURES = [
         call("claim_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
         call("claim_many", st.tuples(st.tuples(name, task, seconds | one(3600))), st.tuples(name)),
         call("confirm_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
+        call("reject_claims", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
         call("steps.put", task, name, one("1", '"é"'), seconds),
         call("steps.get", task, name),
         call("steps.expire", task, seconds | one(0)),

@@ -5,10 +5,14 @@ import asyncio
 import pytest
 
 from fogactors import Context, File, Retry, Service, TaskCancelled, chain
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
+from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.ops.dlq import Operator, Selection
+from fogactors.roles.dlq.reclaimer import ReclaimBlocked
 from fogactors.store.pending import FOREVER_S, REVIEW_S
 from fogactors.store.results import CANCELLED, result_key
-from fogactors.tasks.payloads.index import INDEX
+from fogactors.tasks.payloads.index import INDEX, PayloadIndex
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.util.timings import Timings
 from tests.tasks.payloads.support import clear_cache
@@ -131,6 +135,40 @@ async def test_data_of_a_purged_task_is_reclaimed(shop):
         await skip_days(2)
         assert [key for key in (INDEX, CANCELLED, f"fog:steps:{first.id}") if fog.store.execute("EXISTS", key)] == []
         assert await once.submit(scan()) != first
+
+
+async def test_replay_keeps_its_file_after_its_dead_letter_was_erased(shop, read):
+    async with shop.testing(**OPTIONS) as fog:
+        fog.fail_next(read, ValueError())
+        handle = await read.options(retry=0).submit(scan())
+        await asyncio.sleep(5)
+        await skip_days(20)
+        await pause(fog)
+        store = fog.submitter.components.store
+        await Operator(fog.bus, store).replay(Selection())
+        await DeadLetterIndex(store).erase({handle.id: 0})
+        await skip_days(1)
+        assert fog.store.execute("HLEN", INDEX) == 1
+
+
+@pytest.mark.parametrize(
+    ("swept_at", "now", "is_unswept"),
+    [(None, 10_000, True), (10_100, 10_200, False), (10_100, 20_000, True), (11_000, 20_000, False)],
+)
+async def test_outbox_counts_as_waiting_unless_it_was_swept_well_after_its_last_upload(swept_at, now, is_unswept):
+    index = PayloadIndex(local_store(Keyspace()))
+    await index.mark_outbox("shop", "uploaded", 10_000)
+    if swept_at:
+        await index.mark_outbox("shop", "swept", swept_at)
+    assert await index.unswept_outboxes(now) == ["shop"] * is_unswept
+
+
+async def test_queue_that_prevents_reclaiming_is_logged(shop, read):
+    async with shop.testing(**OPTIONS) as fog:
+        await read.options(tier="heavy").submit(scan())
+        await asyncio.sleep(5)
+        await skip_days(1.5)
+        assert ["heavy" in event.place for event in fog.recorder.of(ReclaimBlocked)] == [True]
 
 
 async def test_purging_its_dead_letter_lets_a_failed_flow_expire(shop):

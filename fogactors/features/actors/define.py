@@ -212,9 +212,9 @@ class Method:
         self.arguments = Arguments(function)
         self.result = Decoder(function, lambda: function.typed("the return value", function.hint(function.returns)))
 
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
+    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, sorts_sets: bool = False) -> Raw:
         try:
-            encoded = self.arguments.encode(args, kwargs)
+            encoded = self.arguments.encode(args, kwargs, sorts_sets=sorts_sets)
         except ValueError as error:
             text = f"{self.function.subject}: {error}"
             options = (kwargs.keys() & {"timeout", "idempotency_key"}) - self.function.parameters.keys()
@@ -620,7 +620,7 @@ class ActorRef[A: "Durable"]:
             id=random_hex(12),
             address=f"{self._type.path}/{self.key}",
             method=method.name,
-            args=method.encode(args, kwargs),
+            args=method.encode(args, kwargs, sorts_sets=self._idempotency_key is not None),
             timeout_s=timeout,
             idempotency_key=self._idempotency_key,
         )

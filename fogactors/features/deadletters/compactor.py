@@ -91,7 +91,8 @@ class DLQCompactor(Actor[Any]):
             with suppress(BusError):  # The indexer reports a missing stream.
                 consumer = await self._open()
                 try:
-                    await self._acknowledge()
+                    async with background(self._catch_up):
+                        await self._acknowledge()
                 finally:
                     with anyio.move_on_after(CLOSE_S, shield=True):
                         await consumer.close()
@@ -126,6 +127,12 @@ class DLQCompactor(Actor[Any]):
             self._unsettled = []
             for delivery in deliveries:
                 await delivery.ack()
+
+    async def _catch_up(self) -> None:
+        while await is_compacting(self._bus):  # noqa: ASYNC110
+            await anyio.sleep(self._timings.retry_s)
+        await self._wait_for_ledger()
+        self._ledger.is_current = True
 
     async def _wait_for_ledger(self) -> None:
         """Wait until the ledger has probably caught up with the stream, but at most for one sweep interval."""

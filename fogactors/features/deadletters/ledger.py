@@ -58,6 +58,7 @@ class DeadLetterLedger:
 
     Attributes:
         used: The bytes of the dead letters that have been neither replayed nor purged.
+        is_current: Whether the whole stream has been read.
     """
 
     def __init__(self, config: DlqConfig) -> None:
@@ -65,12 +66,14 @@ class DeadLetterLedger:
         self._accounts: dict[str, _Account] = {}
         self._overflow: Counter[str] = Counter()
         self.used = 0
+        self.is_current = False
 
     def clear(self) -> None:
         """Forget all records, before the stream is read again."""
         self._accounts.clear()
         self._overflow.clear()
         self.used = 0
+        self.is_current = False
 
     def add(self, record: DeadLetter | DeadLetterUpdate, size: int) -> None:
         """Account for a record of `size` bytes. An update may precede its dead letter, and any record may repeat."""

@@ -147,24 +147,21 @@ class Deduplicator:
         self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s, round_trip=round_trip)
 
     async def handled(self, event_id: str) -> bool:
-        """Return whether an event was already handled by this process or is recorded as handled in the store."""
+        """Return whether an event was already handled by this process or is recorded as handled in the store.
+
+        A duplicate restarts the window, because a publisher repeats an event for as long as any other group is full.
+        """
         self._evict_old_ids()
-        if event_id in self._until:
-            return True
-        store = self._store
-        if store is None:
-            return False
-        claim = await self._breaker.try_call(
-            lambda: store.claim(self._key(event_id), self._claimant, ttl_s=self._window_s)
-        )
-        if claim is None:
-            return False
-        if claim.confirmed:
-            self._remember(event_id)
-            return True
-        # The claim may belong to a crashed process. Save the claim's owner, which `mark` needs to confirm the claim.
-        self._claim_owners[event_id] = claim.task_id
-        return False
+        is_handled = event_id in self._until
+        if self._store is not None:
+            request = partial(self._store.claim, self._key(event_id), self._claimant, ttl_s=self._window_s)
+            if claim := await self._breaker.try_call(request):
+                # The claim may belong to a crashed process. `mark` needs its owner to confirm it.
+                self._claim_owners[event_id] = claim.task_id
+                is_handled |= claim.confirmed
+        if is_handled:
+            await self.mark(event_id)
+        return is_handled
 
     async def mark(self, event_id: str) -> None:
         """Record an event as handled."""

@@ -87,6 +87,7 @@ from fogactors.tasks.payloads.index import Holder, PayloadIndex
 from fogactors.tasks.payloads.reaper import PayloadReaper
 from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.wire.codec import amend, decode, encode
+from fogactors.wire.ids import is_custom
 from fogactors.wire.inventory import permanent
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, Topology
@@ -312,6 +313,8 @@ class DLQReaper(ConsumerActor):
         # The two times can come from different machines, whose estimates of the store's clock differ slightly.
         dead_letter.first = min(dead_letter.first, dead_letter.last)
         if dead_letter.task_id:
+            if is_custom(dead_letter.task_id) and not self._ledger.is_current:
+                raise BusUnavailable("cannot detect a reused ID until the dead letters have been read")
             dead_letter.id = self._ledger.id_for(dead_letter)
         return dead_letter
 

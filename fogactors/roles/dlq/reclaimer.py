@@ -21,12 +21,20 @@ from fogactors.roles.dlq.horizon import EmptyTimes, Occupancy
 from fogactors.store.pending import Horizon, PendingStore
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.payloads.index import PayloadIndex
-from fogactors.wire.messages import Heartbeat
-from fogactors.wire.topology import DLQ, DLQ_COPY, EVENTS_PREFIX, RESULTS_PENDING, delayed_s, is_delay_queue
+from fogactors.wire.topology import (
+    DLQ,
+    DLQ_COPY,
+    EVENTS_PREFIX,
+    RESULTS_PENDING,
+    delayed_s,
+    fog_topology,
+    is_delay_queue,
+)
 from fogactors.wire.work import work_delay_queue
 
 REVIEW_EVERY_MS: Final = 6 * 3600 * 1000
 """The interval between reviews. Each of them scans the store's keys."""
+BLOCKED_MS: Final = 24 * 3600 * 1000
 NEARLY_FULL: Final = 0.9
 LATE_S: Final = 3600.0
 """The age at which a timer or a site's backlog counts as waiting, in seconds.
@@ -39,6 +47,14 @@ class ReclaimFailed(Struct, frozen=True, kw_only=True):
     """The reaper cannot list the queues or the keys, so it keeps the files of events and the data of purged tasks."""
 
     error: str
+
+    level = "warning"
+
+
+class ReclaimBlocked(Struct, frozen=True, kw_only=True):
+    """Messages may have been waiting in `place` for a day, so the reaper keeps all the data that they might need."""
+
+    place: str
 
     level = "warning"
 
@@ -58,7 +74,9 @@ class Reclaimer(Actor[None]):
         self._reviewed_at_ms = 0
         self._reviewed_to_ms = 0
         self._has_warned = False
-        self._served_outboxes: set[str] = set()
+        self._declared = {queue.name for queue in context.topology.queues if queue.type != "stream"}
+        self._declared -= {queue.name for queue in fog_topology().queues}
+        self._waiting_since: dict[str, int] = {}
 
     async def on_start(self) -> None:
         self.ctx.send_after(self._interval_s, None)
@@ -89,19 +107,29 @@ class Reclaimer(Actor[None]):
         # A full index omits new dead letters, which still need their data.
         is_index_full = memory.kinds["dead_letters"] >= NEARLY_FULL * memory.limits["dead_letters"]
         events: dict[str, Occupancy] = {"dead-letter index": "waiting" if is_index_full else "empty"}
-        tasks = events | await self._places_in_store()
+        tasks = events | await self._places_in_store(now_ms)
         for name, backlog in queues.items():
             occupancy = _occupancy(name, backlog)
             is_shared = name in (DLQ, DLQ_COPY) or bool(delayed_s(name))
-            if is_shared or name.startswith(EVENTS_PREFIX):
+            has_tasks = _has_tasks(name, queues)
+            if is_shared or name.startswith(EVENTS_PREFIX) or (name in self._declared and not has_tasks):
                 events[name] = occupancy
-            if is_shared or _has_tasks(name, queues):
+            if is_shared or has_tasks:
                 tasks[name] = occupancy
 
         self._horizon.tasks_ms = self._tasks.check(tasks, now_ms)
         self._horizon.events_ms = self._events.check(events, now_ms)
+        self._report_blocked(tasks | events, now_ms)
 
-    async def _places_in_store(self) -> dict[str, Occupancy]:
+    def _report_blocked(self, places: Mapping[str, Occupancy], now_ms: int) -> None:
+        waiting = [name for name, occupancy in places.items() if occupancy == "waiting"]
+        self._waiting_since = {name: self._waiting_since.get(name, now_ms) for name in waiting}
+        for name, since_ms in self._waiting_since.items():
+            if now_ms - since_ms >= BLOCKED_MS:
+                self._waiting_since[name] = now_ms
+                self.ctx.emit(ReclaimBlocked(place=name))
+
+    async def _places_in_store(self, now_ms: int) -> dict[str, Occupancy]:
         """Return the state of the fair queues, the actors' mailboxes and timers, the outboxes and the sites."""
         is_waiting: dict[str, bool] = {}
         for limit in await limit_backlogs(self._store):
@@ -114,24 +142,14 @@ class Reclaimer(Actor[None]):
         for service in {name.partition("/")[0] for name in types}:
             is_waiting[f"timers {service}"] = await actors.is_overdue(service, LATE_S)
 
-        beats = await self._store.heartbeats(prune=False)
-        for service in await self._unswept_outboxes(beats):
+        for service in await PayloadIndex(self._store).unswept_outboxes(now_ms / 1000):
             is_waiting[f"outbox {service}"] = True
 
+        beats = await self._store.heartbeats(prune=False)
         uplinks = {beat.node: beat.uplink for beat in beats if beat.uplink}
         for site in await self._store.sites.names():
             is_waiting[f"site {site}"] = site not in uplinks or uplinks[site].age_s > LATE_S
         return {name: "waiting" if waits else "empty" for name, waits in is_waiting.items()}
-
-    async def _unswept_outboxes(self, beats: list[Heartbeat]) -> set[str]:
-        """Return the marked outboxes, and unmark those whose services have had a worker since the last check."""
-        index = PayloadIndex(self._store)
-        marked = await index.outboxes()
-        served = marked & {service for beat in beats for service in beat.services}
-        for service in served & self._served_outboxes:
-            await index.unmark_outbox(service)
-        self._served_outboxes = served
-        return marked
 
     async def _review(self, horizon_ms: int) -> None:
         await self._pending.reclaim_cancellations(horizon_ms)

@@ -111,7 +111,8 @@ class DirectClient(Client):
 
     async def upload(self, task_id: str, args: Raw) -> None:
         await self.payloads.store_references(args, Holder(task_id))
-        await self.payloads.index.mark_outbox(self.service)
+        if has_references(args):
+            await self.payloads.index.mark_outbox(self.service, "uploaded", self.store.clock.now().timestamp())
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
         return await self.submitter.results.wait(task_id, timeout)

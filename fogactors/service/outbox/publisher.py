@@ -41,7 +41,7 @@ from fogactors.service.outbox.table import (
 from fogactors.service.service import Service
 from fogactors.tasks.placement import check_label
 from fogactors.util.bridge import in_event_loop
-from fogactors.util.clock import unix_time
+from fogactors.util.clock import loop_time, unix_time
 from fogactors.util.entropy import random_hex
 from fogactors.util.forks import current_process
 from fogactors.util.tracing import correlated
@@ -134,10 +134,15 @@ class OutboxPublisher:
             await self._finish()
 
     async def _monitor(self) -> None:
+        marked_at = loop_time()
         while True:
             await asyncio.sleep(SWEEPS_PER_CHECK * self._connection.timings.outbox_sweep_s)
             if stalled := await self._count_stalled(STALLED_S):
                 raise FogError(f"the outbox cannot publish {stalled} of its rows; see the table's error column")
+            if loop_time() - marked_at >= self._connection.timings.horizon_s:
+                marked_at = loop_time()
+                with suppress(FogError):  # The reaper keeps the rows' files for longer.
+                    await self._connection.run(_mark_swept)
 
     async def _sweep_once(self) -> None:
         self._is_worker = True
@@ -282,6 +287,10 @@ async def _stop(task: asyncio.Task[object]) -> None:
 async def _store_time(client: DirectClient) -> float:
     """Return the time on the clock that all publishers share."""
     return client.store.clock.now().timestamp()
+
+
+async def _mark_swept(client: DirectClient) -> None:
+    await client.payloads.index.mark_outbox(client.service, "swept", await _store_time(client))
 
 
 async def _row_prefix(client: DirectClient) -> str:

@@ -11,13 +11,14 @@ The key of a unique task goes through the same steps, but the task can also rele
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import anyio
 from msgspec.structs import replace
 
-from fogactors.errors import StoreError, TaskDefinitionError, WireError
+from fogactors.errors import MessageTooLarge, QueueFull, StoreError, TaskDefinitionError, Unroutable, WireError
 from fogactors.store import Claim, Store
 from fogactors.store.idempotency import KeyRequest
 from fogactors.util.entropy import jittered
@@ -71,14 +72,14 @@ class IdempotencyKeys:
             return claim.task_id
 
         if claim.task_id == task.id:
-            await publish(task)
+            await self._try_publish(task, publish)
         elif not await self._is_finished(claim.task_id):
             # An earlier submitter may have crashed before it published the task, so publish it under the claimed ID.
             if task.correlation_id == task.id:
                 task.correlation_id = claim.task_id
             task.id = claim.task_id
             task.mark_possible_duplicate()
-            await publish(task)
+            await self._try_publish(task, publish)
 
         confirm = partial(self.confirm_many, [replace(task, id=claim.task_id)])
         try:
@@ -90,6 +91,16 @@ class IdempotencyKeys:
             self._unconfirmed[scoped_key(self._scope, task), claim.task_id] = confirm
             self._has_unconfirmed.set()
         return claim.task_id
+
+    async def _try_publish(self, task: TaskMessage, publish: Callable[[TaskMessage], Awaitable[None]]) -> None:
+        """Publish a task. If it is rejected, a corrected request with the same key is not a conflict."""
+        try:
+            await publish(task)
+        except QueueFull, Unroutable, MessageTooLarge:
+            if task.unique_until is None:  # The key of a unique task has no fingerprint.
+                with suppress(StoreError):
+                    await self._store.reject_claims(self._requests([task]))
+            raise
 
     async def claim_many(self, tasks: Sequence[TaskMessage]) -> list[Claim]:
         """Claim the keys of several tasks, and return the claim that applies to each. Raises `StoreError`.

@@ -360,6 +360,10 @@ class Submitter:
         :meta private:
         """
         keyless = self._prepare(replace(task, idempotency_key=None))
+        [claim] = await self._keys.claim_many([task])
+        if claim.task_id == task.id:  # Both requests have the same custom ID, whose result belongs to the first.
+            keyless.id = self.new_id()
+        await self.store_payloads(keyless)
         dead_letter = from_unsent(keyless, conflict, self._now())
         await publish_dead_letter(self._bus, DLX, dead_letter, timeout=self._publish_timeout_s)
         if result := result_of(dead_letter, keyless):

@@ -42,7 +42,7 @@ payloads, and evicts the oldest results that have payloads. It never evicts the 
 | `fog:payload:evictable` | sorted set | Holders that may be evicted, in eviction order |
 | `fog:payload:idle` | sorted set | Idle payloads, scored by the time at which they became idle |
 | `fog:payload:state` | hash | The total sizes by location and by kind, recent problems, and `readers <scope>` |
-| `fog:payload:outboxes` | hash | The services whose outboxes may have unpublished rows with payloads |
+| `fog:payload:outboxes` | hash | The Unix times `uploaded <service>` and `swept <service>` of each outbox |
 | `fog:payload:part:<copy>:<n>` | string | A part of a payload that is in memory |
 
 Only the reaper may list payloads. Other roles can read a payload only if a message has given them its ID.
@@ -70,6 +70,8 @@ BATCH: Final = 200
 INDEX: Final = "fog:payload:index"
 STATE: Final = "fog:payload:state"
 OUTBOXES: Final = "fog:payload:outboxes"
+SWEPT_S: Final = 600.0
+"""The time in seconds within which a sweeper marks its outbox again, and within which a transaction commits a row."""
 SHORTAGES: Final = "fog:payload:shortages"
 """The channel on which a waiting upload publishes a `Shortage`."""
 
@@ -273,18 +275,21 @@ class PayloadIndex(FeatureStore):
             "register the payload store", "HSET", STATE, f"readers {scope}", text, durable=False
         )
 
-    async def mark_outbox(self, service: str) -> None:
-        """Record that a service's outbox may have a row with payloads, which the reaper cannot see."""
-        await self.transport.command("mark an outbox", "HSET", OUTBOXES, service, 1)
+    async def mark_outbox(self, service: str, event: Literal["uploaded", "swept"], now: float) -> None:
+        """Record when a service's outbox last got a row with payloads, or was found to have no stalled rows."""
+        await self.transport.command("mark an outbox", "HSET", OUTBOXES, f"{event} {service}", int(now))
 
-    async def outboxes(self) -> set[str]:
-        """Return the services whose outboxes are marked."""
-        services = await self.transport.command("list the outboxes", "HKEYS", OUTBOXES, durable=False)
-        return {service.decode(errors="replace") for service in services}
-
-    async def unmark_outbox(self, service: str) -> None:
-        """Record that a worker is publishing the rows of a service's outbox."""
-        await self.transport.command("unmark an outbox", "HDEL", OUTBOXES, service, durable=False)
+    async def unswept_outboxes(self, now: float) -> list[str]:
+        """Return the services whose outboxes have no sweeper, and may have rows with payloads."""
+        reply = await self.transport.command("list the outboxes", "HKEYS", OUTBOXES, durable=False)
+        unswept: list[str] = []
+        for service in {name.decode(errors="replace").partition(" ")[2] for name in reply}:
+            command = ("HMGET", OUTBOXES, f"uploaded {service}", f"swept {service}")
+            times = await self.transport.command("read an outbox's marks", *command, durable=False)
+            uploaded, swept = (int(time) if time and time.isdigit() else 0 for time in times)
+            if uploaded and swept < min(now - SWEPT_S, uploaded + SWEPT_S):
+                unswept.append(service)
+        return unswept
 
     async def has_folder(self) -> bool:
         """Return whether the store belongs to `fogactors up`, which keeps payloads in its data directory."""

@@ -129,7 +129,9 @@ def _inflated_size(raw: bytes) -> float:
     return len(without_references) + size
 
 
-def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
+def encode_arguments(
+    codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, Any], *, sorts_sets: bool = False
+) -> Raw:
     """Encode a call's arguments, as `Arguments.encode` does."""
     detached: dict[str | int, bytes] = {}
     if any(type(value).__name__ in _BINARY_TYPES and _has_many_bytes(value) for value in (*args, *kwargs.values())):
@@ -144,7 +146,7 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
         args = (*map(detach, codec.parameters, args, strict=False), *args[len(codec.parameters) :])
         kwargs = {name: detach(name, value) for name, value in kwargs.items()}
 
-    raw = codec.encode(args, kwargs)
+    raw = codec.encode(args, kwargs, sorts_sets=sorts_sets)
     if detached:
         raw = Raw(join_json(split_json(bytes(raw)) | detached, b"{}"))
     if len(raw) <= LARGE_BYTES and not has_references(raw):

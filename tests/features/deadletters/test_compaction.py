@@ -176,11 +176,14 @@ async def test_full_index_finds_its_dead_letters_after_a_compaction():
         assert await bodies(system) == {"kept": b"x"}
 
 
-async def test_task_that_reuses_a_purged_id_gets_a_dead_letter():
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_task_that_reuses_a_purged_id_gets_a_dead_letter(restarts):
     async with running() as system:
         await store(system, "nightly", exchange=DLX, task_id="nightly")
         await purge(system, "nightly")
         system.advance(60)
+        if restarts:
+            system.kill("dlq-reaper")
         await store(system, "nightly", exchange=DLX, task_id="nightly", body=b"second")
         assert list((await bodies(system)).values()) == [b"second"]
 

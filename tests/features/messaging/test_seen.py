@@ -25,15 +25,28 @@ def seen(
     return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), max_ids=max_ids)
 
 
-async def test_seen_event_is_forgotten_after_deduplication_window():
+async def test_seen_event_is_forgotten_one_window_after_its_last_duplicate():
     clock = FakeClock()
     memory = seen(clock=clock)
     assert not await memory.handled("e")
     await memory.mark("e")
-    clock.advance(59)
-    assert await memory.handled("e")
-    clock.advance(1)
+    for _ in range(2):
+        clock.advance(59)
+        assert await memory.handled("e")
+    clock.advance(60)
     assert not await memory.handled("e")
+
+
+async def test_duplicate_restarts_the_window_of_other_processes():
+    clock = FakeClock()
+    store = Keyspace(clock)
+    first = seen(store, clock)
+    assert not await first.handled("e")
+    await first.mark("e")
+    clock.advance(59)
+    assert await first.handled("e")
+    clock.advance(59)
+    assert await seen(store, clock).handled("e")
 
 
 async def test_oldest_seen_events_are_evicted_when_cache_is_full():

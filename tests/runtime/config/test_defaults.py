@@ -17,11 +17,9 @@ WEEK_S = 7 * 86_400
     [
         ("bus.boot_wait_s", 1, "boot_wait_s` ({} s", "running"),
         ("bus.max_body_bytes", 2**20, " {} MiB", "foreign-clients older-systems"),
-        ("store.result_ttl_s", 60, "{} minutes", "celery-native django service"),
-        ("store.result_ttl_s", 1, " {} s", "foreign-clients semantics"),
+        ("store.result_ttl_s", 86_400, " {} day", "celery-native django foreign-clients limits semantics store"),
         ("store.result_inline_bytes", 1024, "{} KiB", "foreign-clients payloads"),
         ("store.idempotency_ttl_s", 86_400, " {} day", "service"),
-        ("store.step_ttl_s", WEEK_S, " {} week", "steps"),
         ("executor.drain_s", 1, "{} s", "celery-native messaging service"),
         ("tasks.time_limit_s", 60, " {} minutes", "celery-native older-systems"),
         ("tasks.time_limit_s", 1, " {} |", "messaging service"),

@@ -4,7 +4,7 @@
 
 --- @include budget/_core
 --- @import fogactors.store.budget: KEY_BYTES
---- @import fogactors.store.idempotency: FIELD_BYTES
+--- @import fogactors.store.idempotency: CLAIM_PREFIX, FIELD_BYTES, REQUEST_PREFIX
 --- @keys claim_keys:list
 --- @args task_ids:list, ttls_ms:list, shards:list, digests:list
 
@@ -40,4 +40,10 @@ end
 
 local function write_claim(i, claim, is_compact)
   return write_record(i, claim_keys[i], digests[i], claim, is_compact)
+end
+
+local function request_key(i) return REQUEST_PREFIX .. string.sub(claim_keys[i], #CLAIM_PREFIX + 1) end
+
+local function write_fingerprint(i, fingerprint, is_compact)
+  return write_record(i, request_key(i), digests[i] .. 'r', fingerprint, is_compact)
 end

@@ -2,15 +2,13 @@
 -- holder's request has another fingerprint.
 
 --- @include idempotency/_claims
---- @import fogactors.store.idempotency: CLAIM_PREFIX, COMPACT_SHARE, COMPACT_TTL_S, REQUEST_PREFIX
+--- @import fogactors.store.idempotency: COMPACT_SHARE, COMPACT_TTL_S
 --- @args fingerprints:list
 
 local function should_compact(i)
   local has_many = budget.idempotency_keys >= COMPACT_SHARE * share_of('idempotency_keys')
   return has_many and shards[i] ~= '' and tonumber(ttls_ms[i]) >= COMPACT_TTL_S * 1000
 end
-
-local function request_key(i) return REQUEST_PREFIX .. string.sub(claim_keys[i], #CLAIM_PREFIX + 1) end
 
 -- Returns the fingerprint of a claim's request. Versions 0.3 and 0.4 stored none.
 local function read_fingerprint(i, is_compact)
@@ -24,6 +22,10 @@ for i, id in ipairs(task_ids) do
   local claim, holder, is_compact = read_claim(i)
   if claim then
     local known = fingerprints[i] and read_fingerprint(i, is_compact)
+    if known == 'rejected' then
+      known = fingerprints[i]
+      write_fingerprint(i, known, is_compact)
+    end
     claims[i] = known and known ~= fingerprints[i] and 'x:' .. holder or claim
   else
     local rejected = not has_memory and rejection('idempotency_keys')
@@ -31,9 +33,7 @@ for i, id in ipairs(task_ids) do
     has_memory, claims[i] = true, 'p:' .. id
     is_compact = should_compact(i)
     local bytes = write_claim(i, claims[i], is_compact)
-    if fingerprints[i] then
-      bytes = bytes + write_record(i, request_key(i), digests[i] .. 'r', fingerprints[i], is_compact)
-    end
+    if fingerprints[i] then bytes = bytes + write_fingerprint(i, fingerprints[i], is_compact) end
     charge('idempotency_keys', bytes, ttls_ms[i])
   end
 end

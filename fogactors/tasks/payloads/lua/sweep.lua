@@ -76,9 +76,12 @@ local function follow_dead_letter(holder)
     holder.since = now
     return
   end
-  -- Some failures have a result, but no dead letter.
-  local is_missing = holder.since + review_ms < (tasks_ms or now) and not has_dead_letter(holder.name)
-  if state == 'purged' or is_missing or now >= holder.since + dead_ms then holder.kind = 'task' end
+  if state == 'purged' or now >= holder.since + dead_ms then
+    holder.kind = 'task'
+  elseif holder.since + review_ms < (tasks_ms or now) and not has_dead_letter(holder.name) then
+    -- The failure had no dead letter, or its record was erased early. In that case, its replay may still be pending.
+    holder.kind, holder.since, holder.ends = 'task', now - review_ms, now
+  end
 end
 
 -- Returns whether a holder is still needed, and whether it may be evicted.
