@@ -130,8 +130,8 @@ def remote_settings(
         return with_instance(settings, use(link).url)
     if settings.bus.is_embedded:
         raise ConfigError(
-            "no broker to connect to: [bus] url is memory:// and `fogactors up` is not running; start it, or set "
-            "[bus] url to a RabbitMQ URL (amqp://...)"
+            "no broker to connect to: [bus] url specifies no server, and `fogactors up` is not running; start it, or "
+            "set [bus] url to a RabbitMQ URL (amqp://...) and [store] url to a Redis URL"
         )
     return settings
 

@@ -113,8 +113,8 @@ def _require_shared_broker(settings: Settings) -> None:
     """
     if settings.bus.is_embedded:
         raise ConfigError(
-            "[bus] url is memory://, so clients cannot submit tasks to this process; start `fogactors up`, or set "
-            "FOGACTORS_BUS__URL to a RabbitMQ URL and FOGACTORS_STORE__URL to a Redis URL"
+            "[bus] url specifies no server, so clients cannot submit tasks to this process; start `fogactors up`, or "
+            "set FOGACTORS_BUS__URL to a RabbitMQ URL and FOGACTORS_STORE__URL to a Redis URL"
         )
 
 

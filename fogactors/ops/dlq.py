@@ -397,11 +397,21 @@ def edited(
         changes["args"] = msgspec.Raw(keep_unset(arguments, bytes(task.args)))
     body = amend(dead_letter.body, changes, dead_letter.content_type)
     new = replace(dead_letter, body=body, revision=dead_letter.revision + 1)
-    if not keep_steps and _differ(task_of(new).args, task.args):
-        # Tasks share their saved steps only if they have the same fingerprint.
-        fingerprint = blake2b(body, digest_size=8).hexdigest()
+    fingerprint = _fingerprint_before_edits(task)
+    if not keep_steps:
+        if not _differ(task_of(new).args, task.args):
+            return new
+        # Tasks share their saved steps only if they have the same fingerprint. A later edit can restore the old one.
+        fingerprint = f"{task.generation}.{blake2b(body, digest_size=8).hexdigest()}/{fingerprint.partition('/')[0]}"
+    if fingerprint != (task.fingerprint or ""):
         new.body = amend(body, {"fingerprint": fingerprint}, dead_letter.content_type)
     return new
+
+
+def _fingerprint_before_edits(task: TaskMessage) -> str:
+    """Return the fingerprint with which a task last ran, or an empty string."""
+    fingerprint = task.fingerprint or ""
+    return fingerprint.partition("/")[2] if fingerprint.startswith(f"{task.generation}.") else fingerprint
 
 
 def _differ(first: msgspec.Raw, second: msgspec.Raw) -> bool:

@@ -47,8 +47,8 @@ CELERY: Final = "celery"
 """The default service of Celery applications. Unrelated projects share this name, so it is linked only in a project."""
 POLL_S: Final = 0.1
 NO_BROKER: Final = (
-    "no broker is configured, and `fogactors up` is not running; start `fogactors up`, set a broker URL "
-    "([bus] url in actors.toml, FOGACTORS_BUS__URL or FOGACTORS_URL), or set FOGACTORS_URL=memory:// to run in this "
+    "no broker is configured, and `fogactors up` is not running; start `fogactors up`, set the servers' URLs "
+    "(FOGACTORS_URL, or [bus] url and [store] url in actors.toml), or set FOGACTORS_URL=memory:// to run in this "
     "process and lose unfinished work at exit"
 )
 

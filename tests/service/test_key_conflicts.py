@@ -10,6 +10,7 @@ from pydantic import BaseModel
 
 from fogactors import Durable, IdempotencyConflict, QueueFull, Service, TaskFailed
 from fogactors.features.actors.fallback import batch_item
+from fogactors.features.actors.sender import Sender
 from fogactors.features.actors.store import ActorStore, Batch
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.wire.messages import ActorMessage
@@ -133,6 +134,28 @@ async def test_different_actor_message_is_rejected(method, item):
         with pytest.raises(IdempotencyConflict, match="request-17"):
             await cart.tell(method, item)
         assert await cart.ask(Cart.add, "tea") == ["tea"]
+
+
+async def test_late_copy_of_the_first_reply_does_not_answer_a_different_request(monkeypatch):
+    deliver, post, deliveries = Sender._deliver, ActorStore.post, []
+
+    def record(*args):
+        deliveries.append(args)
+        deliver(*args)
+
+    async def post_after_a_late_reply(*args):
+        for delivery in deliveries:
+            deliver(*delivery)
+        await asyncio.sleep(0)
+        return await post(*args)
+
+    monkeypatch.setattr(Sender, "_deliver", record)
+    monkeypatch.setattr(ActorStore, "post", post_after_a_late_reply)
+    async with shop.testing():
+        cart = Cart.ref("ada").options(idempotency_key="request-17")
+        await cart.ask(Cart.add, "tea")
+        with pytest.raises(IdempotencyConflict):
+            await cart.ask(Cart.add, "milk")
 
 
 @pytest.mark.parametrize("verb", ["tell", "ask"])

@@ -25,8 +25,8 @@ class Guarantee(StrEnum):
     """The guarantees, as quoted from docs/reference/semantics.md."""
 
     FINISHES = "every confirmed task and flow finishes with the correct result"
-    KEPT = "Confirmed work ends only through its outcome, an operator's command, or an option that you set."
-    RECLAIMED_DATA = "The reaper deletes this data once the task provably cannot arrive"
+    KEPT = "Confirmed work is kept until it has an outcome, unless an operator's command or an option that you set"
+    RECLAIMED_DATA = "The reaper deletes this data once it has verified that no worker can still receive the task"
     FIRST_RESULT = "The first result recorded for a task is kept."
     NO_RERUN = "Once a task's result is recorded, the task does not run again"
     RUN_LIMIT = "A task runs at most as many times as its retry policy allows, plus once for each crash"
@@ -42,7 +42,7 @@ class Guarantee(StrEnum):
     TURNS = "Keys take turns"
     KEEP_LATEST = "With `keep_latest=N`, only a key's newest N waiting tasks are kept"
     CAPACITY = "With `--concurrency N`, a worker has capacity for exactly N tasks"
-    KEY = "Submissions with the same task name and idempotency key create only one task"
+    KEY = "Submissions with the same task name, arguments and idempotency key create only one task"
     UNIQUE = 'With `unique="args"`, submissions with equal arguments create only one task'
     FLOW_STEP = "The `into` task of a gather is submitted only once."
     ERROR_HANDLER = "An error handler is submitted once for each failure of its part"

@@ -87,6 +87,8 @@ class _Call(Struct, eq=False):
     """The event loop time at which an ask times out. It is infinite for a tell."""
     outcome: asyncio.Future[ActorReply | None]
     is_stored: bool = False
+    early_reply: ActorReply | None = None
+    """A reply that arrived before the message was accepted. It may answer another request with the same key."""
 
     def finish(self, reply: ActorReply | None = None) -> None:
         if not self.outcome.done():
@@ -392,6 +394,8 @@ class Sender:
                 call.fail(error)
             elif call.deadline == math.inf:
                 call.finish()
+            elif call.early_reply is not None and not self._after:  # The broker does not check for conflicts.
+                call.finish(call.early_reply)
 
     async def _send_batch(self, unsent: list[_Call]) -> None:
         """Return once the store or the broker has confirmed every message that was not rejected."""
@@ -455,7 +459,10 @@ class Sender:
 
     def _deliver(self, reply: ActorReply) -> None:
         for call in self._waiting.get(reply.id, ()):
-            call.finish(reply)
+            if call.is_stored or not _is_keyed(reply.id):
+                call.finish(reply)
+            else:
+                call.early_reply = reply
 
     async def _expire(self) -> None:
         """Time out overdue asks. This is cheaper than a timer for each ask, because few asks time out."""
@@ -492,7 +499,7 @@ class Sender:
 
             ids = [id_ for id_ in self._waiting if is_requested or id_ in earlier]
             if is_requested or ids:
-                keyed = [id_ for id_ in ids if "\n" in id_]  # See `reply_id`.
+                keyed = [id_ for id_ in ids if _is_keyed(id_)]
                 with suppress(StoreError, *BAD_VALUE):
                     await self._read_replies(keyed)
 
@@ -518,6 +525,11 @@ class Sender:
             for call in self._waiting.get(id_, ()):
                 text = f"actor {call.item.address} has already handled a message with this idempotency key"
                 call.fail(ResultExpired(f"{text}, but the store had no memory for the reply; run `fogactors status`"))
+
+
+def _is_keyed(id_: str) -> bool:
+    """Return whether a `reply_id` belongs to a message with an idempotency key."""
+    return "\n" in id_
 
 
 def _rejection(item: BatchItem, rejected: frozenset[str]) -> FogError | None:

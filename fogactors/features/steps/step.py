@@ -68,6 +68,7 @@ class Step:
 
         self._task_id = task_id
         self._name = name
+        fingerprint = fingerprint and fingerprint.partition("/")[0]  # An edit appends the fingerprint that it replaced.
         self._stored_name = f"{name} #{fingerprint}" if fingerprint else name
         self._call = call
         self._taken: set[str] = taken if task_id else set()  # All direct calls share the default context.

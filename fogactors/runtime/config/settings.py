@@ -375,10 +375,7 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
             yield (f"{table}.url",), problem
     if settings.bus.is_embedded != settings.store.url.startswith("memory:"):
         variable = "FOGACTORS_BUS__URL" if settings.bus.is_embedded else "FOGACTORS_STORE__URL"
-        text = (
-            "[bus] url and [store] url must both be memory:// if either one is; "
-            f"set the other URL too, e.g. with {variable}"
-        )
+        text = f"only one of [bus] url and [store] url specifies a server; set the other too, e.g. with {variable}"
         yield ("store.url", "bus.url"), text
 
 

@@ -351,6 +351,7 @@ async def test_task_over_crash_limit_fails_without_running():
         with pytest.raises(WorkerLost):
             await system.submitter.results.handle("foreign-1").result(5)
         assert not tasks.runs["a"]
+        await eventually(lambda: letters(system), "the dead letter")
         (letter,) = await letters(system)
         assert (letter.reason, letter.attempts) == ("worker_lost", CRASHES_ALLOWED + 1)
 
