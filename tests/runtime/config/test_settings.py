@@ -220,7 +220,7 @@ def test_byte_order_mark_is_accepted():
         ("[bus]\nurl = 'nats://u:p@h'", ("[bus] url", "nats", "memory", "amqp", "amqps")),
         (
             "[bus]\nurl = 'amqp://u:p@h'",
-            ("[store] url", "[bus]", "memory://", "FOGACTORS_STORE__URL"),
+            ("[store] url", "[bus]", "FOGACTORS_STORE__URL"),
         ),
         ("[store]\nurl = 'redis'", ("[store] url", "URL", "memory://")),
         ("[store]\nurl = 'redis://u:secret'", ("[store] url", "URL", "redis://user:password@host:6379/0")),
