@@ -21,7 +21,6 @@ from fogactors.errors import FogError
 from fogactors.features.limits.store import TASKS as LIMITED_TASKS
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.runtime.connect import Clients, connect
-from fogactors.tasks.payloads.index import PayloadIndex
 from fogactors.testing import DeadLetters
 from fogactors.util.timings import Timings
 from tests.simulation.app import SITE
@@ -151,7 +150,6 @@ class _Run:
                     await bus.purge(queue)
             await Operator(bus, clients.store).purge(Selection())
             await clients.store.sites.remove(SITE)
-            await PayloadIndex(clients.store).unmark_outbox("shop")  # The simulated workers send no heartbeats.
 
     async def _start(self) -> None:
         """Wait until the workers have declared their queues and the schedule, and then connect the clients."""

@@ -39,7 +39,7 @@ from fogactors.store.results import CANCELLED, result_key
 from fogactors.store.sites import DEFAULT_MAX_RATE, Enrollment
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.cache import Cache
-from fogactors.tasks.payloads.index import STATE
+from fogactors.tasks.payloads.index import OUTBOXES, STATE
 from fogactors.tasks.payloads.served import FOLDER
 from fogactors.wire.sites import site_login, site_topology
 from tests.simulation.app import SITE, build
@@ -139,7 +139,8 @@ class System:
 
     def stored_payloads(self) -> list[str]:
         """Return the keys and the files that hold payloads or describe them."""
-        keys = [key.decode() for key in self.keyspace.execute("KEYS", "fog:payload:*") if key != STATE.encode()]
+        keys = [key.decode() for key in self.keyspace.execute("KEYS", "fog:payload:*")]
+        keys = [key for key in keys if key not in (STATE, OUTBOXES)]
         return keys + ([each.name for each in Path(self.up.directory.name, FOLDER).iterdir()] if self.up else [])
 
     def pending_data(self) -> list[str]:
