@@ -49,6 +49,9 @@ class Wait:
     async def submit(self) -> None:
         """Submit the work, after the workers have stopped."""
 
+    async def interrupt(self) -> None:
+        """Stop any other processes. Unlike the other methods, this one runs outside the client."""
+
     async def revisit(self) -> None:
         """Act after the months have passed, but before the workers start."""
 
@@ -175,7 +178,7 @@ class SiteBacklog(Wait):
     async def prepare(self) -> None:
         await self.app.command.submit(self.job, "task", self.job.encode() * 50_000, 2 * RUN_S)
 
-    async def submit(self) -> None:
+    async def interrupt(self) -> None:
         await self.system.stop(REAPERS)
         await asyncio.sleep(2 * RUN_S)
         self.system.stopped -= set(REAPERS)
@@ -203,6 +206,8 @@ async def pass_months(client: Client, call: Callable[[Awaitable[None]], Awaitabl
         await system.stop([*system.workers, OFFLOAD_WORKER])
     for wait in waits:
         await call(wait.submit())
+    for wait in waits:
+        await wait.interrupt()
 
     for _ in range(2):
         system.history.add("fault", "", "advance the clock by a month")

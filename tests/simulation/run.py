@@ -21,8 +21,11 @@ from fogactors.errors import FogError
 from fogactors.features.limits.store import TASKS as LIMITED_TASKS
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.runtime.connect import Clients, connect
+from fogactors.store.pending import PendingStore
+from fogactors.tasks.payloads.index import SWEPT_S, PayloadIndex
 from fogactors.testing import DeadLetters
 from fogactors.util.timings import Timings
+from fogactors.wire.sites import ingress
 from tests.simulation.app import SITE
 from tests.simulation.faults import SLOW_SERVICE_S, Nemesis
 from tests.simulation.history import Violation
@@ -149,7 +152,12 @@ class _Run:
                 if queue.startswith("work."):
                     await bus.purge(queue)
             await Operator(bus, clients.store).purge(Selection())
+            if ingress(SITE) in system.broker.depths():
+                await bus.delete(ingress(SITE))
             await clients.store.sites.remove(SITE)
+            # The workers have stopped too soon after the last upload to prove that no row was committed later.
+            swept_at = await PendingStore(clients.store.transport).now_ms() / 1000 + SWEPT_S
+            await PayloadIndex(clients.store).mark_outbox("shop", "swept", swept_at)
 
     async def _start(self) -> None:
         """Wait until the workers have declared their queues and the schedule, and then connect the clients."""

@@ -32,6 +32,7 @@ from fogactors.contrib.sqlalchemy import AsyncOutbox, Outbox
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ConfigError, NoTierFits, TaskDefinitionError, UsageError
 from fogactors.service.outbox.table import new_row_id
+from fogactors.tasks.payloads.index import OUTBOXES
 from fogactors.util.clock import unix_time, utc_now
 from fogactors.util.timings import Timings
 from tests.ops.test_problems import told
@@ -183,6 +184,12 @@ async def test_duplicate_key_resolves_to_the_first_result(app: App):
         second = await app.commit(keyed.call("first"))
         assert await second.result(TIMEOUT_S) == "first"
         assert app.runs == ["first"]
+
+
+async def test_worker_tells_the_reaper_that_it_sweeps_the_outbox(app: App):
+    app.service.internals.connection.timings = Timings(outbox_sweep_s=0.02, horizon_s=0)
+    async with app.service.testing() as fog:
+        await eventually(lambda: fog.store.execute("HGET", OUTBOXES, "swept shop"), "the mark")
 
 
 async def test_key_of_a_different_request_becomes_a_dead_letter(app: App):

@@ -6,11 +6,13 @@ local function hold_key(id) return 'fog:hold:on:' .. id end
 
 local function report_unheld() redis.call('HSET', USAGE, 'unheld_at', now_ms()) end
 
--- Makes a finished task's keys expire after `ttl`, or later if the task's result is held.
+-- Makes a finished task's keys expire after `ttl`. The first one is its result, which expires later if it is held.
 local function retain(id, keys, bytes, ttl)
+  for _, key in ipairs(keys) do redis.call('PEXPIRE', key, ttl) end
   local held = redis.call('PTTL', hold_key(id))
   if held > 0 and has_room('held_results') then
-    ttl = math.max(ttl + 2 * TOLERANCE, held) -- The new expiry time also protects the keys from an earlier index entry.
+    ttl = math.max(ttl + 2 * TOLERANCE, held) -- The new expiry time also protects the key from an earlier index entry.
+    redis.call('PEXPIRE', keys[1], ttl)
     if redis.call('SADD', hold_key(id), ' ' .. bytes .. ' ' .. keys[1]) == 1 then
       charge('held_results', bytes, ttl)
       budget.held_results, budget.spare = budget.held_results + bytes, budget.spare - bytes
@@ -19,5 +21,4 @@ local function retain(id, keys, bytes, ttl)
     if held > 0 then report_unheld() end
     index_results(keys, bytes, ttl)
   end
-  for _, key in ipairs(keys) do redis.call('PEXPIRE', key, ttl) end
 end

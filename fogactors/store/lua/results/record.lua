@@ -34,7 +34,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     end
     release_cancellation()
     local rest = redis.call('PTTL', result_key)
-    if rest > 0 then redis.call('PEXPIRE', attempt_key, rest) end
+    if rest > 0 then redis.call('PEXPIRE', attempt_key, math.min(rest, ttl_ms)) end
     add_finished(chunks)
     finish_claim(attempt_key, mark)
     -- Redis has no rollback, and an earlier call may have failed after its SET.
