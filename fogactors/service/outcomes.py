@@ -30,7 +30,7 @@ from fogactors.features.flows.relayed import FlowOutline
 from fogactors.features.flows.typecheck import fits, type_name
 from fogactors.service.client.turn import TurnClient
 from fogactors.service.internals import internals_of
-from fogactors.store.pending import FOREVER_S
+from fogactors.store.pending import PENDING_TTL_S
 from fogactors.tasks.client.handle import Handle, encoded_value
 from fogactors.tasks.interception import submit_in_worker
 from fogactors.tasks.payloads.references import find_references, has_references
@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from fogactors.service.client.direct import DirectClient
     from fogactors.service.internals import ServiceInternals
 
-HOLD_S: Final = FOREVER_S
-"""The time for which the store keeps a result for an actor. The hold is released when the actor's timer is removed."""
+HOLD_S: Final = PENDING_TTL_S
+"""The time for which the store keeps a result for an actor. Each poll renews it, until the timer is removed."""
 READ_S: Final = 30.0
 """The timeout in seconds for reading an outcome, during which the actor handles no other message."""
 

@@ -1,7 +1,7 @@
 """Holds, which keep a result from expiring or being evicted while another task still needs it.
 
-The task that needs the result is the *holder*. A hold can be placed before the result exists. Holds expire, so a holder
-that crashes cannot leak memory.
+The task that needs the result is the *holder*. A hold can be placed before the result exists. Holds expire or are
+reclaimed, so a holder that crashes cannot leak memory.
 
 | Key | Type | Content |
 |---|---|---|
@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from fogactors.store.budget import KEY_BYTES
+from fogactors.store.pending import PendingStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 
@@ -24,6 +25,7 @@ BATCH: Final = 200
 HOLD_BYTES: Final = 3 * KEY_BYTES
 
 
+_ABANDONED: Final = LuaScript("pending/abandoned")
 _HOLD: Final = LuaScript("holds/hold")
 _RELEASE: Final = LuaScript("holds/release")
 
@@ -48,6 +50,12 @@ class HoldStore(Operations):
         """
         while await _RELEASE.run(self.transport, "release results", **_holder(holder, result_ttl_s)):
             pass
+
+    async def reclaim(self, prefix: str, horizon_ms: int, result_ttl_s: float) -> None:
+        """Release the holders with a name prefix that have stopped renewing. See `fogactors.store.pending`."""
+        async for keys in PendingStore(self.transport).keys(f"{holder_key(prefix)}*"):
+            for key in await _ABANDONED.run(self.transport, "review holds", candidates=keys, horizon_ms=horizon_ms):
+                await self.release(key.decode(errors="replace").removeprefix(HOLDER_PREFIX), result_ttl_s)
 
 
 def _holder(holder: str, ttl_s: float) -> dict[str, Any]:

@@ -310,6 +310,7 @@ FEATURES = [
         call("steps.expire", task, seconds | one(0)),
         call("steps.renew", task, seconds | one(PENDING_TTL_S)),
         call("steps.reclaim", horizon, seconds),
+        call("holds.reclaim", one(""), horizon, seconds),
         call("notify", name, name),
         call("check_writable"),
         call("read_clock"),

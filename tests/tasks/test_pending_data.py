@@ -10,7 +10,7 @@ from fogactors.embedded.store.registry import local_store
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.roles.dlq.reclaimer import ReclaimBlocked
-from fogactors.store.pending import FOREVER_S, REVIEW_S
+from fogactors.store.pending import FOREVER_S, PENDING_TTL_S, REVIEW_S
 from fogactors.store.results import CANCELLED, result_key
 from fogactors.tasks.payloads.index import INDEX, PayloadIndex
 from fogactors.tasks.requests import Pause, Resume
@@ -161,6 +161,18 @@ async def test_outbox_counts_as_waiting_unless_it_was_swept_well_after_its_last_
     if swept_at:
         await index.mark_outbox("shop", "swept", swept_at)
     assert await index.unswept_outboxes(now) == ["shop"] * is_unswept
+
+
+async def test_result_that_no_actor_awaits_any_longer_expires(shop, read):
+    async with shop.testing(**OPTIONS) as fog:
+        handle = await read.submit(scan())
+        await handle.result(10)
+        await fog.submitter.components.store.holds.hold("actor shop/Deleted/a", [handle.id], PENDING_TTL_S)
+        await skip_days(6)
+        assert fog.store.execute("EXISTS", result_key(handle.id))
+        await skip_days(2)
+        await skip_days(4)
+        assert fog.store.keys("fog:hold:*") + fog.store.keys("fog:result:*") == []
 
 
 async def test_queue_that_prevents_reclaiming_is_logged(shop, read):

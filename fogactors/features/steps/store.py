@@ -28,7 +28,7 @@ STEP_GRANTS: Final[RedisGrants] = {
     # Purging a dead letter expires its task's steps, and releases the results that they hold.
     ("dlq-reaper", "operator"): (
         "~fog:steps:* +hget +pttl +hdel +pexpire",
-        "~fog:hold:* +exists +smembers +lpop +srem +unlink",
+        "~fog:hold:* +exists +smembers +lpop +pttl +srem +unlink",
     ),
 }
 

@@ -12,6 +12,7 @@ from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.actors.store import HOLDER
 from fogactors.features.flows.store import FlowStore
 from fogactors.features.limits.backlogs import limit_backlogs
 from fogactors.features.limits.unique_store import UniqueStore
@@ -155,6 +156,7 @@ class Reclaimer(Actor[None]):
         await self._pending.reclaim_cancellations(horizon_ms)
         await UniqueStore(self._store).reclaim(horizon_ms)
         await FlowStore(self._store).reclaim(horizon_ms)
+        await self._store.holds.reclaim(HOLDER, horizon_ms, self._config.result_ttl_s)
         if not self._config.step_ttl_s:
             await StepStore(self._store).reclaim(horizon_ms, self._config.result_ttl_s)
 
