@@ -21,7 +21,7 @@ def wait_once(folder: Path) -> int:
     return number
 
 
-@task(retry=RetryPolicy(attempts=2, first_s=1.0))
+@task(retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False))
 def fail(folder: Path, until: int = 1_000) -> int:
     """Create a numbered file for each run, and fail until run `until`. The first run waits for a file named `go`."""
     number = len(list(folder.glob("run *"))) + 1

@@ -146,6 +146,7 @@ class World:
 
     def __init__(self, schedule: Schedule, *, dlq: DlqConfig | None = None, timings: Timings = DEFAULT_TIMINGS) -> None:
         self.schedule = schedule
+        self._purged: dict[str, tuple[DeadLetter, DeadLetterUpdate]] = {}
         self.timings = timings
         self.dlq = dlq or DlqConfig()
         self.runs: Counter[str] = Counter()
@@ -194,12 +195,16 @@ class World:
         await self.bus.publish(TASKS, key, Message(body, type="task"))
 
     async def parked(self) -> tuple[list[DeadLetter], list[DeadLetterUpdate]]:
-        """Return the dead letters in the stream."""
+        """Return the records in the stream, and those of the purged dead letters that have since been erased."""
         found: list[Delivery] = []
         consumer = await self.bus.consume(DLQ_STREAM, found.append, prefetch=10_000, offset="first")
         await consumer.close()
         letters = [decode(each.body, DeadLetter) for each in found if each.type == DEAD_LETTER_TYPE]
-        return letters, [decode(each.body, DeadLetterUpdate) for each in found if each.type == UPDATE_TYPE]
+        fates = [decode(each.body, DeadLetterUpdate) for each in found if each.type == UPDATE_TYPE]
+        purged = {fate.id: fate for fate in fates if fate.state == "purged"}
+        self._purged |= {letter.id: (letter, purged[letter.id]) for letter in letters if letter.id in purged}
+        erased = [records for id_, records in self._purged.items() if id_ not in purged]
+        return letters + [letter for letter, _ in erased], fates + [fate for _, fate in erased]
 
     # -- processes
 

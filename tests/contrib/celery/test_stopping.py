@@ -73,6 +73,7 @@ def test_terminate_runs_the_signal_handler_of_the_task(shop: Shop):
     result, file = shop.hold(shop.code.hold_with_handler)
     shop.code.app.control.terminate(result.id)
     wait_until_revoked(result)
+    wait_until_idle(shop)  # The revocation may be recorded before the signal arrives.
     assert shop.lines(f"{file}.cleanup") == [str(signal.SIGTERM)]
 
 

@@ -139,7 +139,7 @@ async def edit_and_replay(page):
     await click(page, "shop.charge")
     await inspect(page, "letter")
     assert "tok-4242" not in await page.content()
-    arguments = page.get_by_label("Arguments")
+    arguments = page.get_by_label("Arguments, as JSON")
     await arguments.fill((await arguments.input_value()).replace("-1250", "1250"))
     await click(page, "Save and replay", "button")
     await expect(page.locator("#state")).to_contain_text("succeeded")
