@@ -167,9 +167,17 @@ async def test_task_with_a_large_value_runs_at_the_site(tmp_path):
 async def test_idempotency_keys_are_those_of_the_site(tmp_path):
     async with open_center(tmp_path) as system, system.running_site():
         await system.site.measure.options(idempotency_key="k").submit(b"first")
-        handle = await system.offload(lambda: system.center.measure.options(idempotency_key="k").submit(b"duplicate"))
+        handle = await system.offload(lambda: system.center.measure.options(idempotency_key="k").submit(b"first"))
         task_id = await handle.result(TIMEOUT_S)
         assert await system.site.service.handle(task_id).result(TIMEOUT_S) == ["site", len(b"first")]
+
+
+async def test_task_that_conflicts_with_a_key_of_the_site_fails(tmp_path):
+    async with open_center(tmp_path) as system, system.running_site():
+        await system.site.measure.options(idempotency_key="k").submit(b"first")
+        handle = await system.offload(lambda: system.center.measure.options(idempotency_key="k").submit(b"other"))
+        outcome = await system.site.service.handle(await handle.result(TIMEOUT_S)).outcome(TIMEOUT_S)
+        assert outcome.error.type == "IdempotencyConflict"
 
 
 async def test_task_for_a_central_service_comes_from_the_site(tmp_path):

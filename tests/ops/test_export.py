@@ -109,7 +109,7 @@ async def with_actors() -> Keyspace:
     source = Keyspace()
     actors = ActorStore(local_store(source))
     await actors.post(Batch("x", 1, 0, [(CART, "1", "once"), (CART, "2", ""), (OUTBOX, "3", "")]))
-    await actors.post_queued("s", Batch("x", 3, 2, [(CART, "5", "")]))
+    await actors.post_queued("s", Batch("x", 3, 2, [(CART, "5", "", "")]))
     await actors.step(HostStep("s", "w", 0, 1, [], ["s/Cart"], 1, 0))
     report = TurnReport(CART, record="[1,{}]", growth=67, timers=[(f"{CART}\ntick\nt", DUE_MS, False)])
     await actors.step(HostStep("s", "w", 1, 2, [report], [], 0, 0))  # The worker still holds the actor.

@@ -71,7 +71,7 @@ async def fails(text: str = "no luck") -> None:
     raise ValueError(text)
 
 
-@task(retry=RetryPolicy(attempts=2, first_s=1.0))
+@task(retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False))
 async def twice(mark: Path) -> str:
     """Fails the first time."""
     with mark.open("a") as file:

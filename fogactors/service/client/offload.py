@@ -15,7 +15,7 @@ import anyio
 from msgspec import Raw, json
 
 from fogactors.edge.offload.messages import DELIVER, Deliver, ReturnedMessage
-from fogactors.errors import UsageError, WireError
+from fogactors.errors import IdempotencyConflict, UsageError, WireError
 from fogactors.features.actors.turn import MAX_MESSAGE_BYTES, check_size
 from fogactors.service.client.base import Client
 from fogactors.service.client.deferring import DeferringClient
@@ -159,7 +159,10 @@ async def open_delivery(settings: Settings) -> AsyncGenerator[Deliver]:
     async def deliver(message: ReturnedMessage) -> None:
         if message.task is not None:
             client = await client_for(message.service, has_tasks=True)
-            await client.publish_task(message.task)
+            try:
+                await client.publish_task(message.task)
+            except IdempotencyConflict as conflict:
+                await client.submitter.dead_letter(message.task, conflict)
         elif message.flow is not None:
             client = await client_for(message.service, has_tasks=True)
             await client.publish_flow(message.flow)

@@ -324,7 +324,7 @@ def test_invalid_requests_print_one_line_error(command, services):
     assert (away.code, away.err) == (1, Mentions("127.0.0.1:1", "[store] url"))
     nowhere = command("dlq", "list", services=replace(services, amqp_url="memory://", redis_url="memory://"))
     assert nowhere.code == 2
-    assert "memory://" in nowhere.err
+    assert "no broker" in nowhere.err
 
 
 LETTERS, LIST_S = 50_000, 2.0

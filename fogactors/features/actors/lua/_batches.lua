@@ -45,7 +45,7 @@ local function request_key(once) return P .. 'reply:' .. once .. '\n' end
 -- Returns whether an idempotency key belongs to a different request. Versions 0.3 and 0.4 stored no fingerprints.
 local function is_conflict(once, fingerprint)
   local stored = call('MGET', P .. 'reply:' .. once, request_key(once))
-  return fingerprint and stored[1] and stored[2] and stored[2] ~= fingerprint
+  return (fingerprint or '') ~= '' and stored[1] and (stored[2] or '') ~= '' and stored[2] ~= fingerprint
 end
 
 -- Appends a batch, unless it has been appended before. Returns how many of its idempotency keys were already in use.
