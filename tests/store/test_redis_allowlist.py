@@ -71,7 +71,7 @@ ALLOWED = {
     "fog:budget:lead": {EVICTORS: "get set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
     "fog:hold:on:a": {RECORDERS: "pttl sadd smembers", HOLDERS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
-    "fog:hold:by:a": {HOLDERS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
+    "fog:hold:by:a": {HOLDERS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE, "dlq-reaper": "pttl"},
     "fog:keys:1": {SUBMITTERS: "hget hset hsetnx pexpire pttl unlink", "dlq-reaper": "hdel hgetall unlink"},
     "fog:once:a": {SUBMITTERS: "get set type"},
     "fog:once:@event:a": {f"{SUBMITTERS} event-subscriber": "get set type"},

@@ -28,8 +28,9 @@ STEP_GRANTS: Final[RedisGrants] = {
     # Purging a dead letter expires its task's steps, and releases the results that they hold.
     ("dlq-reaper", "operator"): (
         "~fog:steps:* +hget +pttl +hdel +pexpire",
-        "~fog:hold:* +exists +smembers +lpop +pttl +srem +unlink",
+        "~fog:hold:* +exists +smembers +lpop +srem +unlink",
     ),
+    ("dlq-reaper",): ("~fog:hold:by:* +pttl",),
 }
 
 _GET: Final = LuaScript("steps/get")
