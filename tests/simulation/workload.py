@@ -21,7 +21,7 @@ from msgspec import json
 from sqlalchemy.orm import Session
 
 from fogactors import File, Handle, chain, gather
-from fogactors.errors import FlowNotResumable, FogError
+from fogactors.errors import FlowNotResumable, FogError, ResultExpired
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import DeadLetter, TaskResult
 from tests.simulation.app import ATTEMPTS, SITE, TIMER_S
@@ -863,7 +863,12 @@ class TaskWithFile(PlainTask):
 
     async def verify(self, state: FinalState) -> None:
         if self.result is not None and self.result.state == "succeeded":
-            value = await self.handle.result(timeout=30)
+            try:
+                value = await self.handle.result(timeout=30)
+            except ResultExpired:  # An upload to a full store evicts the oldest results that have payloads.
+                self.require("full_store" in self.client.system.plan.faults, Guarantee.PAYLOAD, "it was evicted")
+                state.take_dead_letters(self.job)
+                return
             self.content = value if isinstance(value, bytes) else value.path.read_bytes()
         await super().verify(state)
 
