@@ -107,7 +107,11 @@ async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyi
             began.set()
 
         tasks.start_soon(listen)
-        yield began, lambda: os.kill(process.pid, signal.SIGKILL)
+        try:
+            yield began, lambda: os.kill(process.pid, signal.SIGKILL)
+        finally:
+            if process.returncode is None:  # A failed test must not wait for the worker, which never exits.
+                process.kill()
         tasks.cancel_scope.cancel()
 
 
