@@ -182,7 +182,7 @@ def with_memory(**changed) -> list[str]:
     return told(store=replace(WELL.store, memory=replace(MEMORY, **changed)))
 
 
-def test_store_that_is_filled_with_results_is_not_a_problem():
+def test_status_ignores_memory_that_evictable_results_use():
     assert with_memory() == []
     assert with_memory(used=330 * MIB, pressure=0.64) == []
 

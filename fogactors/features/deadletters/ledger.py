@@ -117,7 +117,7 @@ class DeadLetterLedger:
 
     @property
     def is_full(self) -> bool:
-        """Whether unhandled dead letters use the whole budget."""
+        """Return whether unhandled dead letters use the whole budget."""
         return self.used >= self._config.max_bytes
 
     def overflow_bytes(self, queue: str) -> float:
