@@ -66,11 +66,9 @@ QUEUES: Final = "fogactors.queues"
 """The RPC service through which `fogactors up` reports its queue statistics."""
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
-STORE_S: Final = 1.0
-"""The timeout for reading the paused queues, the heartbeats and the backlogs of limits from the store.
-
-After a timeout, they are treated as empty.
-"""
+STORE_S: Final = 5.0
+"""The timeout for reading the paused queues, the heartbeats and the backlogs of limits from the store."""
+NO_STORE: Final = "the store did not respond, so paused queues and tasks that wait for a limit are not shown"
 AGED: Final = 20
 """The maximum number of RabbitMQ queues for which the age of the oldest message is estimated.
 
@@ -208,11 +206,14 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     paused: frozenset[str] = frozenset()
     beats: list[Heartbeat] = []
     limits: Sequence[LimitBacklog] = ()
-    with anyio.move_on_after(STORE_S), suppress(StoreError):
-        store = await clients.open_store(allow_unsafe=True)
-        paused = await store.members(PAUSED_QUEUES)
-        beats = await store.heartbeats(prune=False)
-        limits = await limit_backlogs(store)
+    try:
+        with anyio.fail_after(STORE_S):
+            store = await clients.open_store(allow_unsafe=True)
+            paused = await store.members(PAUSED_QUEUES)
+            beats = await store.heartbeats(prune=False)
+            limits = await limit_backlogs(store)
+    except StoreError, TimeoutError:
+        report = replace(report, note="; ".join(filter(None, (report.note, NO_STORE))))
 
     tiers = tuple(tier.name for tier in settings.tiers)
     system = {queue.name for queue in fog_topology(tiers).queues}

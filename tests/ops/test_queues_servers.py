@@ -74,6 +74,12 @@ async def test_queue_lengths_are_available_without_management_api(fog):
     assert [row.split() for row in done.out.splitlines()[1:]] == [[QUEUE, "3", "0"]]
 
 
+async def test_queues_says_what_is_missing_without_the_store(fog):
+    report = await look(replace(fog.services, redis_url="redis://127.0.0.1:1"), QUEUE)
+    assert [queue.name for queue in report.queues] == [QUEUE]
+    assert report.note == Mentions("store", "paused", "limit")
+
+
 async def test_pattern_is_rejected_without_management_api(fog):
     alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
     done = await fog.run("pause", "--queue", "work.*", services=alone)
