@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
@@ -115,16 +116,20 @@ class BrokerAdmin:
 
     async def check(self, topology: Topology) -> list[str]:
         """Return a description of each exchange and queue in the topology that is missing from the broker."""
+        unchecked = deque(("exchange", exchange.name) for exchange in topology.exchanges)
+        unchecked.extend(("queue", queue.name) for queue in topology.queues)
         missing: list[str] = []
-        for kind, entities in (("exchange", topology.exchanges), ("queue", topology.queues)):
-            for entity in entities:
-                try:
-                    async with self._channel() as channel:  # A failed check closes the channel.
-                        with self._operation(f"check {kind} {entity.name}"):
-                            get = channel.get_exchange if kind == "exchange" else channel.get_queue
-                            await get(entity.name)
-                except QueueMissing:
-                    missing.append(f"{kind} {entity.name} is missing")
+        while unchecked:
+            async with self._channel() as channel:
+                while unchecked:
+                    kind, name = unchecked.popleft()
+                    get = channel.get_exchange if kind == "exchange" else channel.get_queue
+                    try:
+                        with self._operation(f"check {kind} {name}"):
+                            await get(name)
+                    except QueueMissing:
+                        missing.append(f"{kind} {name} is missing")
+                        break  # The broker has closed the channel.
         return missing
 
     async def has_default_dead_letter_prefetch(self, prefix: str) -> bool:
