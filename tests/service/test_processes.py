@@ -13,9 +13,9 @@ import pytest
 
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.task import TaskDef
-from fogactors.testing import eventually
 from fogactors.wire.topology import DLQ
 from tests.support.fog import Command, Fog, Services, connected
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

@@ -37,6 +37,7 @@ from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.tiers import Tier, Tiers
+from fogactors.testing import eventually
 from fogactors.testing.store import KitKeyspace
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import decode, fog_topology
@@ -196,6 +197,7 @@ class World:
 
     async def parked(self) -> tuple[list[DeadLetter], list[DeadLetterUpdate]]:
         """Return the records in the stream, and those of the purged dead letters that have since been erased."""
+        await eventually(lambda: DLQ_STREAM in self.broker.depths(), "the reaper to replace the stream", timeout=600)
         found: list[Delivery] = []
         consumer = await self.bus.consume(DLQ_STREAM, found.append, prefetch=10_000, offset="first")
         await consumer.close()
