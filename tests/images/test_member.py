@@ -30,7 +30,7 @@ from images.redis.member import (
 )
 from tests.images.members import PASSWORD, Members
 from tests.services import ServiceUnavailable, skip_or_fail
-from tests.services.releases import REDIS
+from tests.services.releases import DEBIAN_REDIS
 from tests.services.roots import ensure_root
 
 GRACE_S = 30
@@ -127,7 +127,7 @@ def test_member_ignores_replaced_primary():
 @pytest.fixture
 def members():
     try:
-        root = anyio.run(ensure_root, REDIS.suite)
+        root = anyio.run(ensure_root, DEBIAN_REDIS.suite)
     except ServiceUnavailable as error:
         skip_or_fail(error)
     with tempfile.TemporaryDirectory() as folder:  # The paths of pytest are too long for a Unix socket.

@@ -38,6 +38,10 @@ class Release:
     def name(self) -> str:
         return f"{self.product.lower()}-{self.version}"
 
+    @property
+    def conda_package(self) -> str:
+        return self.package or f"{self.product.lower()}-server"
+
     def accepts(self, reported: str) -> bool:
         return reported.startswith(f"{self.version}.")
 
@@ -54,13 +58,16 @@ RABBITMQ = {
 OLD_RABBITMQ = Release("RabbitMQ", "3.13", "rabbitmq:3.13-management")
 """The newest release that fogactors rejects."""
 
-REDIS = Release("Redis", "8", "redis:8", FORKY, "redis")
+REDIS = Release("Redis", "8", "redis:8")
+"""The newest release of Redis 8 that Docker or conda-forge provides."""
+DEBIAN_REDIS = Release("Redis", "8.0", "redis:8.0", FORKY, "redis")
+"""The release that shares its Debian root with RabbitMQ, for clusters and images."""
 STORES = {
     release.name: release
     for release in (
         *(Release("Redis", version, f"redis:{version}") for version in ("7.0", "7.2", "7.4")),
+        DEBIAN_REDIS,
         REDIS,
-        Release("Redis", "8.8", "redis:8.8"),
         Release("Valkey", "9.1", "valkey/valkey:9.1"),
     )
 }

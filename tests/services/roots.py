@@ -74,14 +74,20 @@ async def ensure_root(suite: Suite) -> Path:
         raise ServiceUnavailable(f"no Debian {suite.name} root within {_BUILD_S} s; the log is beside it") from None
 
 
+def cached_conda(package: str, version: str, *options: str) -> Path | None:
+    """Return the program directory of a conda-forge package, or `None` if it is missing or incomplete."""
+    target = _conda_location(package, version, *options)
+    return target / "bin" if (target / ".whole").exists() else None
+
+
 async def ensure_conda(package: str, version: str, *options: str) -> Path:
     """Return the program directory of a conda-forge package, installing it if necessary.
 
     `options` are passed to `micromamba create`. Raise `ServiceUnavailable` if the installation fails.
     """
-    target = _cache() / "conda" / re.sub(r"[^\w.]+", "-", " ".join((package, version, *options)))
+    target = _conda_location(package, version, *options)
     async with file_lock(target.with_name(f"{target.name}.lock"), _BUILD_S):
-        if not (target / ".whole").exists():
+        if not cached_conda(package, version, *options):
             if not shutil.which("micromamba"):
                 raise ServiceUnavailable(f"{package} {version} requires micromamba, or Docker with registry access")
             await anyio.to_thread.run_sync(_remove, target)
@@ -103,6 +109,10 @@ def _location(suite: Suite) -> Path:
     recipe = "\n".join((_RECIPE, suite.name, *suite.packages, os.uname().machine, _INSTALL))
     digest = hashlib.sha256(recipe.encode()).hexdigest()[:10]
     return _cache() / "roots" / f"{suite.name}-{digest}"
+
+
+def _conda_location(*words: str) -> Path:
+    return _cache() / "conda" / re.sub(r"[^\w.]+", "-", " ".join(words))
 
 
 def _cache() -> Path:

@@ -21,7 +21,7 @@ import anyio
 from tests.services.errors import ServiceFailed, ServiceUnavailable
 from tests.services.processes import ProcessId, wait_gone
 from tests.services.releases import Release
-from tests.services.roots import CHROOT_TOOLS, cached_root, ensure_conda, ensure_root, require_privilege
+from tests.services.roots import CHROOT_TOOLS, cached_conda, cached_root, ensure_conda, ensure_root, require_privilege
 
 HOME = "/srv"
 _DOCKER_ANSWERS_S = 3
@@ -176,11 +176,14 @@ class Docker:
 
 
 async def cached_route(release: Release) -> Route | None:
-    """Return a route to a Docker image or Debian root that is already on this machine, or `None`. Install nothing."""
+    """Return a route to a release that is already on this machine, or `None`. Install nothing."""
     if await _docker_engine() and await _docker("image", "inspect", release.image, timeout=_DOCKER_ANSWERS_S):
         return Docker(release.image)
-    if os.geteuid() != 0 or release.suite is None or not all(map(shutil.which, CHROOT_TOOLS)):
+    if os.geteuid() != 0 or not all(map(shutil.which, CHROOT_TOOLS)):
         return None
+    if release.suite is None:
+        programs = cached_conda(release.conda_package, release.version)
+        return None if programs is None else _conda_route(programs, release)
     root = cached_root(release.suite)
     return None if root is None else Chroot(root, release.user)
 
@@ -199,9 +202,12 @@ async def choose_route(release: Release) -> Route:
             return Docker(release.image)
         require_privilege()
         if release.suite is None:
-            programs = await ensure_conda(release.package or f"{release.product.lower()}-server", release.version)
-            return Chroot(Path("/"), release.user, f"{programs}:{programs.with_name('sbin')}:{_PATH}")
+            return _conda_route(await ensure_conda(release.conda_package, release.version), release)
         return Chroot(await ensure_root(release.suite), release.user)
+
+
+def _conda_route(programs: Path, release: Release) -> Route:
+    return Chroot(Path("/"), release.user, f"{programs}:{programs.with_name('sbin')}:{_PATH}")
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from tests.services import (
     state,
 )
 from tests.services.processes import ProcessId, file_lock
-from tests.services.releases import FORKY, POSTGRESQL, RABBITMQ, REDIS, Release
+from tests.services.releases import DEBIAN_REDIS, FORKY, POSTGRESQL, RABBITMQ, REDIS, Release
 from tests.services.roots import cached_root
 from tests.services.server import is_open
 from tests.versions import EACH_VERSION
@@ -140,7 +140,7 @@ async def test_postgresql_keeps_data_after_restart_and_kill9() -> None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
 async def test_unexpected_server_version_is_rejected() -> None:
-    server = RedisServer(release=replace(REDIS, version="7"))
+    server = RedisServer(release=replace(DEBIAN_REDIS, version="7"))
     with pytest.raises(ServiceFailed, match=r"Redis 7 is needed, .* moved on to 8\."):
         await server.start()
     assert not is_open(server.port)

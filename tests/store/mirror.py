@@ -106,6 +106,7 @@ class Mirror(Transport):
         self._now: float = self.START_S
         self._pool = redis.ConnectionPool.from_url(url, protocol=2, socket_timeout=30)
         self._connection, self._subscription = connection_from(self._pool), connection_from(self._pool)
+        self._redis("CONFIG", "SET", "maxmemory", 0)  # A full server rejects subscriptions.
         self._subscription.send_command("PSUBSCRIBE", "*")
         self._subscription.read_response()
 

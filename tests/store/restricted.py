@@ -12,6 +12,7 @@ from fogactors.store.internals import NO_CLIENT_INFO
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
 from tests.services.server import Server
+from tests.support.tls import REDIS_TLS_FILES, copy_into, make_authority
 
 CLUSTER = {"cluster-enabled": "yes"}
 REPLICA = {"replicaof": "127.0.0.1 1"}
@@ -44,6 +45,9 @@ class RestrictedRedis(RedisServer):
     def write_configuration(self) -> None:
         if self._config.get("cluster-enabled"):
             self._config["cluster-port"] = str(self.port + 1)  # The default is outside the reserved range.
+            # Redis 8.12 requires TLS between the nodes, unless it gets an option that older versions reject.
+            self._config |= REDIS_TLS_FILES | {"tls-cluster": "yes"}
+            copy_into(self.home, make_authority(self.home, "authority"), "redis")
         super().write_configuration()
         with (self.home / "redis.conf").open("a") as file:
             file.writelines(f'rename-command {command} ""\n' for command in self._renamed)

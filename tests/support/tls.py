@@ -15,6 +15,7 @@ from typing import Any
 
 from tests.roles.sentinel.lan import OUTSIDE
 from tests.services import RabbitMQ, RedisServer, ServiceFailed
+from tests.services.releases import Release
 from tests.services.routes import HOME
 
 _NAMES = f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{OUTSIDE}"
@@ -155,13 +156,18 @@ class TlsRabbitMQ(RabbitMQ):
         return answer
 
 
+REDIS_TLS_FILES = {
+    "tls-ca-cert-file": f"{HOME}/ca.pem",
+    "tls-cert-file": f"{HOME}/cert.pem",
+    "tls-key-file": f"{HOME}/key.pem",
+}
+
+
 class TlsRedis(RedisServer):
     """A Redis server whose only port uses TLS."""
 
-    def __init__(self, ca: Path, days: int = 2) -> None:
-        files = {"tls-ca-cert-file": "ca.pem", "tls-cert-file": "cert.pem", "tls-key-file": "key.pem"}
-        config = {key: f"{HOME}/{file}" for key, file in files.items()}
-        super().__init__(config=config | {"port": "0", "tls-auth-clients": "no"})
+    def __init__(self, ca: Path, days: int = 2, release: Release | None = None) -> None:
+        super().__init__(config=REDIS_TLS_FILES | {"port": "0", "tls-auth-clients": "no"}, release=release)
         self._ca = ca
         self._days = days
 

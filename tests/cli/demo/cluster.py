@@ -25,7 +25,7 @@ from fogactors.errors import ConfigError
 from tests.roles.sentinel.broker_node import PASSWORD, Node
 from tests.roles.sentinel.brokers import Brokers
 from tests.services import ServiceUnavailable
-from tests.services.releases import REDIS, rabbitmq_release, version_here
+from tests.services.releases import DEBIAN_REDIS, rabbitmq_release, version_here
 from tests.services.roots import cached_root, ensure_root, require_privilege
 
 POLL_S = 0.25
@@ -60,7 +60,7 @@ def demo_cluster(
 
 def install_servers(*, ask: bool) -> None:
     """Build the Debian roots for RabbitMQ and Redis, unless they are cached. Raises `ConfigError`."""
-    suites = (rabbitmq_release(version_here()).suite, REDIS.suite)
+    suites = (rabbitmq_release(version_here()).suite, DEBIAN_REDIS.suite)
     try:
         require_privilege()
         if ask and not all(map(cached_root, suites)):

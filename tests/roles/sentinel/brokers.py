@@ -29,7 +29,7 @@ from tests.roles.sentinel.broker_node import PASSWORD, Node, Place
 from tests.roles.sentinel.enter import folder_of_nodes
 from tests.roles.sentinel.lan import OUTSIDE, Lan
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
-from tests.services.releases import REDIS, rabbitmq_release
+from tests.services.releases import DEBIAN_REDIS, rabbitmq_release
 from tests.services.roots import ensure_root
 from tests.services.routes import Chroot
 from tests.services.server import free_ports
@@ -51,7 +51,9 @@ class Brokers:
         self.lan = lan
         self.ca = ca
         bind = {"bind": f"127.0.0.1 {OUTSIDE}"} if lan else None
-        self.redis = RedisServer(config=bind) if ca is None else TlsRedis(ca)
+        self.redis = (
+            RedisServer(config=bind, release=DEBIAN_REDIS) if ca is None else TlsRedis(ca, release=DEBIAN_REDIS)
+        )
         self.epmd_port = free_ports()
         self._mappers: list[subprocess.Popen[bytes]] = []
         places = [Place(each.name, each.among, each.address, each.enter) for each in lan.hosts.values()] if lan else []
@@ -99,7 +101,7 @@ class Brokers:
             brokers = cls(version, folder, account, made, make_authority(folder, "authority") if tls else None)
             stack.callback(brokers._end)
             if made is not None:  # a container would use the container engine's network instead of ours
-                brokers.redis.route = Chroot(anyio.run(ensure_root, REDIS.suite), REDIS.user)
+                brokers.redis.route = Chroot(anyio.run(ensure_root, DEBIAN_REDIS.suite), DEBIAN_REDIS.user)
             anyio.run(brokers.redis.start)
             brokers._start_mappers()
             try:
