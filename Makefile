@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check lint docs test test-smoke test-system test-lowest test-compatibility test-full simulate soak
+.PHONY: check lint docs test test-smoke test-system test-lowest test-latest test-compatibility test-full coverage simulate soak
 .PHONY: test-deploy test-kubernetes test-arm64
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
@@ -45,8 +45,16 @@ STAGE := sh .ci/stage
 SUBMAKE := $(MAKE) --no-print-directory
 FAST := -m "not system and not expensive and not slow"
 
-# Run pytest with a dedicated RabbitMQ and Redis per worker. Argument: options for `tests.services run`.
-with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
+# If ARGS names an area, its slow tests run too.
+AREAS := $(filter tests/%,$(ARGS))
+SYSTEM := $(if $(AREAS),(system or expensive or slow),(system or expensive) and not slow)
+
+# The pytest options that give each worker a dedicated RabbitMQ and Redis. Argument: the workers' interpreter.
+own-services = $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- $(1)'
+# The pytest option that saves each test's outcome and duration. Argument: the name of the file.
+report = --junit-xml build/tests/$(1).xml
+# pytest exits with 5 if it selects no test, and an area may have only one kind of test.
+allow-empty = [ $$? = 5 ]
 
 # Run a command with each of the given stores. Arguments: names from tests/services/releases.py, and the command.
 on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$store $(2) || exit 1; done
@@ -135,26 +143,22 @@ clean: ## Remove the virtual environments, build output and caches
 
 # This target must change nothing outside the repository, except for temporary files and package caches.
 test: $(COMPILED) ## Run the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
-	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
+	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(call report,fast) $(FAST) $(ARGS)
 
 test-smoke: $(TEST) ## Download RabbitMQ and Redis (with Docker, or as root with apt) and run the smoke test on them
 	@$(PY) -m tests.services fetch
 	@$(PY) -m pytest tests/test_smoke.py
 
-# Use more workers, because these tests wait in real time for servers and processes. The documentation is built
-# alongside the Swarm tests, which use only one core while they build their images.
+# Use more workers, because these tests wait in real time for servers and processes.
 test-system: WORKERS = 5
-test-system: $(DEV) ## Run the system tests and the expensive tests, and build the docs (about 50 minutes)
-	@$(STAGE) "system tests" $(call with-services) --durations=10 \
-		-m "(system or expensive) and not slow and not alone and not swarm" $(ARGS)
-ifeq ($(strip $(ARGS)),)
-	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/roles -m "alone and not slow"
-	@$(STAGE) "edge example" $(PY) -m pytest tests/edge -m "alone and not slow"
-	@$(SUBMAKE) --silent $(DOCS)
-	@$(STAGE) "documentation" $(SUBMAKE) docs & docs=$$!; \
-	FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(STAGE) "five-host Docker Swarm with TLS" \
-		$(PY) -m pytest tests/swarm -m "swarm and not slow"; swarm=$$?; wait $$docs && exit $$swarm
-endif
+test-system: $(DEV) ## Run the system tests (about 12 minutes), or all those of an area, e.g. make test-system ARGS=tests/edge
+	@$(STAGE) "system tests" $(PY) -m pytest $(call own-services,$(PY)) $(call report,system) -m "$(SYSTEM) and not alone" $(ARGS) \
+		|| $(allow-empty)
+	@$(STAGE) "tests that need the whole machine" $(PY) -m pytest $(call report,alone) -m "$(SYSTEM) and alone" $(ARGS) \
+		|| $(allow-empty)
+
+coverage: $(DEV) ## Measure the branch coverage of CI's tests, and what each test adds to the cheaper ones
+	@$(PY) -m tests.overlap $(SUBMAKE) --keep-going test test-system
 
 simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate ARGS="--seeds 1000"
 	@$(PY) -m tests.simulation $(ARGS)
@@ -163,10 +167,12 @@ soak: $(DEV) ## Run every feature together under faults for an hour (requires ro
 	@$(PY) -m bench.soak $(ARGS)
 
 # The images pin their own dependencies.
-test-lowest: WORKERS = 5
-test-lowest: $(DEV) ## Run the tests with the oldest dependencies that pyproject.toml allows
-	@$(PY) -m tests.lowest $(BY_FILE) --ignore tests/images -m "not slow and not swarm and not alone" \
-		--tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- .venv/python-lowest/bin/python' $(ARGS)
+test-lowest test-latest: WORKERS = 5
+test-lowest: ## Run the tests with the oldest dependencies that pyproject.toml allows
+test-latest: ## Run the tests with the newest dependencies, instead of those in constraints.txt
+test-lowest test-latest: test-%: $(DEV)
+	@$(PY) -m tests.dependencies $* $(call own-services,.venv/python-$*/bin/python) \
+		--ignore tests/images -m "not slow and not swarm and not alone" $(ARGS)
 
 test-compatibility: $(DEV) ## Test the servers in docs/reference/servers.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
@@ -192,6 +198,7 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 	@$(STAGE) "simulation" $(PY) -m tests.simulation --seeds 1000
 	@$(STAGE) "stores" $(SUBMAKE) test-compatibility
 	@$(STAGE) "oldest dependencies" $(SUBMAKE) test-lowest
+	@$(STAGE) "newest dependencies" $(SUBMAKE) test-latest
 	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(STAGE) "deployments" $(SUBMAKE) test-deploy
 	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover

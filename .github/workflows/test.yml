@@ -13,10 +13,9 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # `make test-smoke` downloads RabbitMQ and Redis, using the runner's Docker engine.
-  test:
+  ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 15
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
@@ -25,23 +24,14 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-          cache: pip
-          cache-dependency-path: constraints.txt
-      - run: make check PYTHON=python
-      - run: make test-smoke
-      - run: make test
-      - run: make test ARGS="-m 'expensive and not system and not slow'"
-
-  docs:
-    runs-on: ubuntu-latest
-    timeout-minutes: 10
-    steps:
-      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
         with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
+          init-shell: none
+      # The cluster and Swarm tests create namespaces, and build Debian roots whose packages need Debian's keys.
+      - run: sudo apt-get install --yes debian-archive-keyring
+      - run: sudo env "PATH=$PATH" .ci/run
+      - uses: actions/upload-artifact@v7
+        if: ${{ !cancelled() }}
         with:
-          python-version-file: .python-version
-          cache: pip
-          cache-dependency-path: constraints.txt
-      - run: make docs PYTHON=python
+          name: test-durations
+          path: build/tests

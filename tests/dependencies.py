@@ -1,4 +1,7 @@
-"""Run pytest with the oldest dependencies that pyproject.toml allows: ``python -m tests.lowest [ARGUMENT ...]``."""
+"""Run pytest with the oldest or the newest dependencies that pyproject.toml allows.
+
+Usage: ``python -m tests.dependencies lowest|latest [ARGUMENT ...]``. The environment is `.venv/python-<choice>`.
+"""
 
 import re
 import subprocess
@@ -20,14 +23,16 @@ def lowest_requirements() -> list[str]:
     return [re.sub(r">=([\d.]+)[^;]*", r"==\1", each) for each in requirements]
 
 
-def main(*arguments: str) -> int:
-    folder = ROOT / ".venv/python-lowest"
-    commands = environment(folder, ["-e", f"{ROOT}[dev,test,web]"])
-    # This is a separate step, because the development tools may declare newer bounds.
-    commands.append([str(folder / "bin/python"), "-m", "pip", "-qq", "install", *lowest_requirements()])
+def main(choice: str, *arguments: str) -> int:
+    folder = ROOT / f".venv/python-{choice}"
+    python = str(folder / "bin/python")
+    project = ["-e", f"{ROOT}[dev,test,web]"]
+    changes = {"lowest": lowest_requirements(), "latest": ["--upgrade", "--upgrade-strategy=eager", *project]}
+    # The change is a separate step, because the development tools may declare newer lower bounds.
+    commands = [*environment(folder, project), [python, "-m", "pip", "-qq", "install", *changes[choice]]]
     for command in commands:
         subprocess.run(command, timeout=INSTALL_S, check=True)
-    return subprocess.call([folder / "bin/python", "-m", "pytest", *arguments])
+    return subprocess.call([python, "-m", "pytest", *arguments])
 
 
 if __name__ == "__main__":
