@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check lint docs test test-smoke test-system test-lowest test-latest test-compatibility test-full coverage simulate soak
+.PHONY: check lint docs test test-smoke test-system test-swarm test-lowest test-latest test-compatibility test-full coverage simulate soak
 .PHONY: test-deploy test-kubernetes test-arm64
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
@@ -48,6 +48,7 @@ FAST := -m "not system and not expensive and not slow"
 # If ARGS names an area, its slow tests run too.
 AREAS := $(filter tests/%,$(ARGS))
 SYSTEM := $(if $(AREAS),(system or expensive or slow),(system or expensive) and not slow)
+ALONE := $(if $(AREAS),alone or swarm,alone and not slow)
 
 # The pytest options that give each worker a dedicated RabbitMQ and Redis. Argument: the workers' interpreter.
 own-services = $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- $(1)'
@@ -66,6 +67,7 @@ STORE_SYSTEM_TESTS := tests/runtime/test_compatibility.py $(addprefix tests/feat
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 CLUSTER_SCENARIOS := $(addprefix tests/roles/sentinel/test_,deleted_topology.py isolation.py repair.py)
+TLS_SCENARIOS := cold_start or deploy_status or console or tier_memory or durable_actor or site or killing_all_brokers
 STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
 PROCEDURE_SCENARIOS := $(PY) -m pytest tests/swarm/test_procedure_scenarios.py
 
@@ -136,7 +138,7 @@ services-stop: $(DEV) ## Stop the servers that `make services` started
 	@$(PY) -m tests.services stop
 
 clean: ## Remove the virtual environments, build output and caches
-	@rm -rf .venv .venv-bench build dist fogactors.egg-info .pytest_cache .ruff_cache .hypothesis .coverage htmlcov
+	@rm -rf .venv .venv-bench build dist fogactors.egg-info .pytest_cache .ruff_cache .hypothesis
 	@find . -name .git -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ Test
@@ -151,11 +153,14 @@ test-smoke: $(TEST) ## Download RabbitMQ and Redis (with Docker, or as root with
 
 # Use more workers, because these tests wait in real time for servers and processes.
 test-system: WORKERS = 5
-test-system: $(DEV) ## Run the system tests (about 12 minutes), or all those of an area, e.g. make test-system ARGS=tests/edge
-	@$(STAGE) "system tests" $(PY) -m pytest $(call own-services,$(PY)) $(call report,system) -m "$(SYSTEM) and not alone" $(ARGS) \
-		|| $(allow-empty)
-	@$(STAGE) "tests that need the whole machine" $(PY) -m pytest $(call report,alone) -m "$(SYSTEM) and alone" $(ARGS) \
-		|| $(allow-empty)
+test-system: $(DEV) ## Run the system tests, or all those of an area, e.g. make test-system ARGS=tests/edge
+	@$(STAGE) "system tests" $(PY) -m pytest $(call own-services,$(PY)) $(call report,system) \
+		-m "$(SYSTEM) and not alone and not swarm" $(ARGS) || $(allow-empty)
+	@$(STAGE) "tests that need the whole machine" $(PY) -m pytest $(call report,alone) \
+		-m "$(ALONE)" $(ARGS) || $(allow-empty)
+
+test-swarm: $(DEV) ## Deploy the guide's application on a one-host Docker Swarm (requires root on Debian)
+	@$(STAGE) "one-host Docker Swarm" $(PY) -m pytest $(call report,swarm) tests/swarm -m "swarm and not slow"
 
 coverage: $(DEV) ## Measure the branch coverage of CI's tests, and what each test adds to the cheaper ones
 	@$(PY) -m tests.overlap $(SUBMAKE) --keep-going test test-system
@@ -236,7 +241,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/re
 	$(SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
 	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
-	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor or edge_site" $(ARGS) || failed=1; \
+	FOG_SWARM_TLS=on $(SCENARIOS) -k "$(TLS_SCENARIOS)" $(ARGS) || failed=1; \
 	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_TLS=on $(PROCEDURE_SCENARIOS) $(ARGS) || failed=1; \
 	$(PY) -m pytest $(CLUSTER_SCENARIOS) $(ARGS) || failed=1; \

@@ -195,6 +195,7 @@ def isolate(monkeypatch, tmp_path):
     monkeypatch.setattr("fogactors.features.messaging.rpc_server.stop_signal", stop_signal)
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize(("name", "source"), EXAMPLES, ids=[name for name, _ in EXAMPLES])
 @pytest.mark.usefixtures("in_memory")

@@ -38,6 +38,7 @@ def run(tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_summary_groups_skips_by_reason(run):
     *_, skipped, hint, total = run("tests/bus", NEEDS_SERVICES, "-m", "not system")
     assert skipped == "2 skipped: no Docker"
@@ -45,10 +46,12 @@ def test_summary_groups_skips_by_reason(run):
     assert total.startswith("2 skipped in")
 
 
+@pytest.mark.slow
 def test_missing_service_fails_in_ci(run):
     assert run("tests/bus", NEEDS_SERVICES, ci="true")[-1].startswith("2 failed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "tier", "seconds"), [("tests/core", "not system", 120), ("tests/clients", "system", 600)]
 )
@@ -57,6 +60,7 @@ def test_folder_determines_tier_and_timeout(run, folder, tier, seconds):
     assert run(folder, source, "-m", tier)[-1].startswith("1 passed")
 
 
+@pytest.mark.slow
 def test_services_marker_selects_system_tier_except_for_smoke_test(run):
     source = """
 import pytest
@@ -71,6 +75,7 @@ def test_smoke(): pass
     assert run("tests/store", source, "-m", "not system")[-1].startswith("2 passed, 1 deselected")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ci", "outcome"), [("", "1 skipped"), ("true", "1 error")])
 def test_smoke_test_installs_nothing_without_cached_servers(tmp_path, ci, outcome):
     environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "DOCKER_HOST": "unix:///missing", "CI": ci}
@@ -81,10 +86,12 @@ def test_smoke_test_installs_nothing_without_cached_servers(tmp_path, ci, outcom
     assert list(tmp_path.rglob("*")) == []
 
 
+@pytest.mark.slow
 def test_fast_tier_does_not_import_system_folders(run):
     assert run("tests/clients", "raise ImportError", "-m", "not system and not slow")[-1].startswith("no tests ran")
 
 
+@pytest.mark.slow
 def test_fast_test_that_starts_process_fails(run):
     source = """
 import os, subprocess, pytest
@@ -104,6 +111,7 @@ def test_marked(server): pass
     assert any("started true; add @pytest.mark.system" in line for line in output)
 
 
+@pytest.mark.slow
 def test_virtual_time_skips_sleeps_and_rejects_threads_and_sockets(run):
     source = """
 import asyncio, socket, pytest
@@ -130,6 +138,7 @@ def test_stage_logs_duration_and_keeps_exit_code(tmp_path):
     assert re.fullmatch(r" +0 min \d\d s  lint \(failed\)\n", (tmp_path / "log").read_text())
 
 
+@pytest.mark.slow
 def test_timeout_also_interrupts_cleanup_and_teardown(run):
     source = """
 import signal

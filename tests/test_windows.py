@@ -62,6 +62,7 @@ with blocking.EventBus("memory://", source="shop") as bus, blocking.TaskQueue("m
 """
 
 
+@pytest.mark.slow
 def test_imports_and_client_api_work_on_simulated_windows():
     done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

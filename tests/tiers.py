@@ -48,6 +48,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     needs_servers = item.get_closest_marker("services") and not item.get_closest_marker("smoke")
     if needs_servers or item.nodeid.startswith(SYSTEM_FOLDERS):
         item.add_marker("system")
+    if needs_servers and item.get_closest_marker("slow_on_servers"):
+        item.add_marker("slow")
     for marker, seconds in TIMEOUTS_S.items():
         if item.get_closest_marker(marker) and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(seconds))

@@ -16,20 +16,22 @@ jobs:
   ci:
     runs-on: ubuntu-latest
     timeout-minutes: 60
+    # The cluster and Swarm tests need Debian's packages, and the privileges to create namespaces.
+    container:
+      image: python:3.15-bookworm
+      options: --privileged
+      volumes:
+        - /github/home/.cache # Docker cannot keep its images on the container's overlay file system.
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version-file: .python-version
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      # The cluster and Swarm tests create namespaces, and build Debian roots whose packages need Debian's keys.
-      - run: sudo apt-get install --yes debian-archive-keyring
-      - run: sudo env "PATH=$PATH" .ci/run
+      - run: git config --global --add safe.directory "$PWD"
+      - run: .ci/run
       - uses: actions/upload-artifact@v7
         if: ${{ !cancelled() }}
         with:

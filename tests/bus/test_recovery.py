@@ -98,6 +98,7 @@ FORGET = """
 """Removes the queue's consumers without notifying their channels, simulating a leader that has lost them."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own", EACH_VERSION, indirect=True)
 async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_property):
     # Reduce `watchdog_s` so that the interval at maximum backoff is shorter than the result timeout.

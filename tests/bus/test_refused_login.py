@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 USER = "turned-away"
 
 
+@pytest.mark.slow
 async def test_reconnect_backs_off_after_password_is_rejected(services):
     def password(value: str) -> None:
         services.api("PUT", f"/users/{USER}", {"password": value, "tags": ""})

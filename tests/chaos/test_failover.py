@@ -45,6 +45,7 @@ class Failover(Experiment):
         return (await self._redis.primary()).url
 
 
+@pytest.mark.slow
 async def test_nothing_confirmed_is_lost_when_the_primary_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     with own_vhost(Services(*map(service_url, VARIABLES))) as services:
         await apply_topology(services)

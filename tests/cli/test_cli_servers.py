@@ -20,27 +20,6 @@ pytestmark = pytest.mark.services
 
 
 @pytest.mark.asyncio
-async def test_tasks_run_in_their_tier_and_executors_drain_on_sigterm(fog):
-    # The heavy executor also consumes light tasks, but the broker prefers the light executor.
-    light = await fog.executor("light")
-    heavy = await fog.executor("heavy")
-    for words, worker, value in (
-        (("add", "a=1", "b=2"), "light", 3),
-        (("heavy", "value=4", "--tier", "heavy"), "heavy", 4),
-        (("add", "a=5", "--priority", "high"), "light", 6),
-        (("add", "a=6", "--priority", "low", "-i", fog.module), "light", 7),
-    ):
-        done = await fog.submit(*words, "--json")
-        assert (done.code, done.err) == (0, "")
-        result = json.loads(done.out)
-        assert (result["state"], result["value"], result["attempts"]) == ("succeeded", value, 1)
-        assert result["worker"].endswith(f"/{worker}")
-    for executor in (light, heavy):
-        done = await executor.stop()
-        assert (done.code, done.said[-1]) == (0, Mentions("fogactors:", "SIGTERM"))
-
-
-@pytest.mark.asyncio
 async def test_drain_finishes_running_tasks_and_starts_no_others(fog, tmp_path):
     mark, go_on = tmp_path / "mark", tmp_path / "go_on"
     executor = await fog.executor(TIERS__LIGHT__SLOTS="1")
@@ -64,6 +43,7 @@ async def depth(bus, queue: str, ready: int) -> bool:
     return (await bus.inspect(queue)).ready == ready
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_failed_task_exits_1_with_error_type_and_message(fog):
     await fog.executor()
@@ -72,6 +52,7 @@ async def test_failed_task_exits_1_with_error_type_and_message(fog):
     assert done.err == f"fogactors: {fog.module}.fails failed after 1 attempt: ValueError: broken pump\n"
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_unknown_task_fails_immediately_with_its_name(fog):
     await fog.executor()
@@ -95,6 +76,7 @@ def test_submit_rejects_unknown_task_unless_tier_is_given(command, services):
     assert done.err == Mentions("somebody.elses", "--import", "--tier")
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_submit_times_out_without_executor(fog):
     done = await fog.submit("heavy", "value=1", "--tier", "heavy", "--timeout", "1")
@@ -106,19 +88,7 @@ async def test_submit_times_out_without_executor(fog):
         await eventually(lambda: depth(bus, "tasks.normal.heavy", 0), "somebody who takes it")
 
 
-@pytest.mark.asyncio
-async def test_demo_runs_executor_processes_without_losing_tasks(fog, tmp_path):
-    out = tmp_path / "rows.jsonl"
-    urls = ("--amqp", fog.services.amqp_url, "--redis", fog.services.redis_url)
-    done = await fog.run("demo", "--no-live", "--limit", "60", "--json", "--out", str(out), *urls, timeout=300)
-    assert done.code == 0, done.err
-    figures = json.loads(done.out)
-    rows = [json.loads(line) for line in out.read_text().splitlines()]
-    assert (figures["lost"], figures["failed"], figures["verified"]) == (0, 0, figures["tasks"])
-    assert figures["files"] == 60
-    assert len({(row["path"], row["kind"]) for row in rows}) == len(rows) == figures["tasks"]
-
-
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_demo_can_use_running_workers(fog):
     fog.start("run", "tier-executor", "--tier", "heavy", "--import", "fogactors.cli.demo.work")

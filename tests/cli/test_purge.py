@@ -37,6 +37,7 @@ async def ready(services, queue: str) -> int:
         return (await bus.inspect(queue)).ready
 
 
+@pytest.mark.slow
 async def test_purge_cancels_queued_and_delayed_tasks(fog):
     shop = new_service()
     queue = f"work.{shop.name}"
@@ -86,6 +87,7 @@ async def test_purge_keeps_later_tasks_and_other_names(name):
         assert kept == ([later, other_name] if name else [later])
 
 
+@pytest.mark.slow
 async def test_wildcard_keeps_the_messages_for_a_site(fog):
     shop = new_service()
     charge = shop.task(work)

@@ -12,6 +12,7 @@ async def printed_nodes(fog) -> list[str]:
     return [line.split()[0] for line in done.out.splitlines() if line.startswith("edge")]
 
 
+@pytest.mark.slow
 async def test_tree_lists_identical_processes_separately(fog):
     for node in ("edge1", "edge2", "edge2"):
         await fog.executor(NODE__NAME=node)
@@ -28,6 +29,7 @@ async def test_heartbeat_alone_replies(fog):
     assert await printed_nodes(fog) == ["edge1"]
 
 
+@pytest.mark.slow
 async def test_heartbeat_alone_runs_without_a_topology(fog, bare):
     heartbeat = await fog.role("heartbeat", services=bare)
     await heartbeat.line("cannot reply")

@@ -155,6 +155,7 @@ def run(*words: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("up")
 def test_commands_run_by_same_user_discover_up_instance():
     assert "tier-executor" in fog("ping")
@@ -165,6 +166,7 @@ def test_commands_run_by_same_user_discover_up_instance():
     assert {beat["role"] for beat in json.loads(fog("nodes", "--json"))} == {"up", "tier-executor"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("here")
 def test_up_without_tasks_leaves_work_to_external_executors():
     with (
@@ -174,6 +176,7 @@ def test_up_without_tasks_leaves_work_to_external_executors():
         assert {fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs") for _ in range(4)} == {"3\n"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("up")
 def test_task_outlives_submitting_command():
     task_id = fog("submit", "jobs.sleeps", "-i", "jobs", "--no-wait").strip()
@@ -181,12 +184,7 @@ def test_task_outlives_submitting_command():
     assert "cancelled" in fog("task", "cancel", task_id)
 
 
-@pytest.mark.usefixtures("up")
-def test_where_shows_the_error_of_a_failed_task():
-    task_id = fog("submit", "jobs.fails", "-i", "jobs", "--no-wait").strip()
-    eventually_sync(lambda: "ValueError: no luck" in fog("task", "status", task_id), "the error")
-
-
+@pytest.mark.slow
 @pytest.mark.usefixtures("up")
 def test_misspelled_task_is_not_answered_with_advice_to_import():
     error = fog("submit", "jobs.ad", "-i", "jobs")
@@ -194,17 +192,11 @@ def test_misspelled_task_is_not_answered_with_advice_to_import():
     assert "--import" not in error
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("up")
 def test_metrics_sink_has_a_default_port():
     with running("run", "metrics-sink", until="metrics-sink is up"), urlopen("http://127.0.0.1:9464/metrics") as page:
         assert b"fogactors_" in page.read()
-
-
-@pytest.mark.usefixtures("up")
-def test_program_submits_to_separate_worker(here: Path):
-    (here / "shop.py").write_text(SHOP)
-    with running("worker", "shop:shop", until="worker-shop is up"):
-        assert run("shop.py") == "ran in another process\n"
 
 
 def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Path):
@@ -216,6 +208,7 @@ def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Pa
             assert int(fog("submit", "--service", "shop:shop", "process")) in pids_of(worker)
 
 
+@pytest.mark.slow
 def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Popen[str]):
     assert fog("up", "--memory") == Mentions(up.pid)
 
@@ -223,11 +216,13 @@ def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Pope
 # -- service workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["process", "submits", "submits_and_blocks"])
 def test_up_runs_service_tasks(shop: subprocess.Popen[str], task: str):
     assert int(fog("submit", "--service", "shop:shop", task)) in pids_of(shop)
 
 
+@pytest.mark.slow
 def test_up_serves_service_calls(shop: subprocess.Popen[str]):
     call = "from shop import called, shop; shop.blocking.connect(); print(shop.blocking.call(called))"
     assert int(run("-c", call)) in pids_of(shop)
@@ -283,6 +278,7 @@ def test_unit_file_runs_command_with_its_options(here: Path):
     assert {start, f"WorkingDirectory={here}", "Type=notify"} <= set(lines)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="this machine has no systemd")
 def test_systemd_accepts_unit_file(here: Path):
     (here / "fogactors.service").write_text(fog("up", "--service-file"))
@@ -300,14 +296,6 @@ def data(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return here / "data/fogactors/up"
 
 
-def test_results_survive_a_restart(data: Path):
-    with running("up", "-i", "jobs", until=str(data)) as process:
-        wait_line(process, "the server is up")
-        result = json.loads(fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs", "--json"))
-    with running("up", until="the server is up"):
-        assert "succeeded" in fog("task", "status", result["task_id"])
-
-
 def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data: Path):
     (here / "shop.py").write_text(SHOP)
     with running("up", "--join", encode_token("amqp://site.north:secret@127.0.0.1:1"), until="the server is up"):
@@ -318,6 +306,7 @@ def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data:
         assert process.stderr.readline() == Mentions("1 message", "--join")
 
 
+@pytest.mark.slow
 def test_site_warns_about_the_backlog_of_another_site(here: Path):
     (here / "shop.py").write_text(SHOP)
     north, south = (encode_token(f"amqp://site.{name}:secret@127.0.0.1:1") for name in ("north", "south"))
@@ -360,12 +349,14 @@ def test_missing_home_directory_is_reported_with_fix(monkeypatch: pytest.MonkeyP
         data_directory()
 
 
+@pytest.mark.slow
 def test_up_starts_its_own_broker_regardless_of_client_url(here: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_URL", "amqp://up:old@127.0.0.1:1")
     with running("up", "--memory", until="listening on"):
         pass
 
 
+@pytest.mark.slow
 def test_ping_suggests_restart_or_forget_after_up_is_killed(up: subprocess.Popen[str]):
     up.kill()
     up.wait()

@@ -65,12 +65,14 @@ def test_broker_url_is_preserved_in_data_backup(monkeypatch: pytest.MonkeyPatch)
     assert url_of_run("copy") == url
 
 
+@pytest.mark.slow
 def test_broker_password_changes_if_another_program_took_the_saved_port():
     before = urlsplit(url_of_run())
     with socket.create_server(("127.0.0.1", before.port)):
         assert urlsplit(url_of_run()).password != before.password
 
 
+@pytest.mark.slow
 def test_up_reports_that_the_url_has_changed():
     port = urlsplit(url_of_run()).port
     with socket.create_server(("127.0.0.1", port)), running("up", "--data", "data", until="the URL has changed") as up:
@@ -78,10 +80,12 @@ def test_up_reports_that_the_url_has_changed():
         assert urlsplit(fog("url")).port != port
 
 
+@pytest.mark.slow
 def test_automatic_port_is_not_ephemeral():
     assert urlsplit(url_of_run()).port in PORTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--memory",), ("--data", "data")])
 def test_url_is_unchanged_after_up_is_killed(options: tuple[str, ...]):
     with running("up", *options, until="the server is up") as up:
@@ -92,6 +96,7 @@ def test_url_is_unchanged_after_up_is_killed(options: tuple[str, ...]):
         assert fog("url") == before
 
 
+@pytest.mark.slow
 def test_url_of_stopped_instance_is_printed_with_a_note():
     url = url_of_run()
     command = [sys.executable, "-m", "fogactors", "url", "--data", "data", "--json"]
@@ -108,6 +113,7 @@ def test_url_fails_without_an_instance(options: tuple[str, ...]):
     assert done.stderr == Mentions("fogactors up", "--data")
 
 
+@pytest.mark.slow
 def test_clients_use_the_configured_address_and_password(monkeypatch: pytest.MonkeyPatch):
     address = f"127.0.0.1:{free_port()}"
     monkeypatch.setenv("FOGACTORS_UP__PASSWORD", "correct/horse@battery")
@@ -133,6 +139,7 @@ def test_listen_address_may_be_ipv6():
     assert parse_address("[::1]:5672") == ("::1", 5672)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["submits", "submits_and_blocks"])
 def test_running_task_submits_to_the_broker_specified_by_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
     with running("up", "--data", "data", until="the server is up"):
@@ -144,6 +151,7 @@ def test_running_task_submits_to_the_broker_specified_by_config_option(monkeypat
             assert "in memory" not in worker.stderr.read()
 
 
+@pytest.mark.slow
 def test_up_runs_on_read_only_root_filesystem(monkeypatch: pytest.MonkeyPatch):
     script = """set -e; mount --bind data data
         for path in / /tmp /var/tmp .; do mount -o remount,bind,ro "$(stat -c %m $path)"; done; exec "$@" """
@@ -166,6 +174,7 @@ def test_up_runs_on_read_only_root_filesystem(monkeypatch: pytest.MonkeyPatch):
     assert up.returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_client_count_can_exceed_soft_file_descriptor_limit():
     command = ["sh", "-c", 'ulimit -Sn 64; exec "$@"', "sh", sys.executable, "-m", "fogactors", "up", "--data", "data"]

@@ -106,12 +106,14 @@ def test_celery_batches_receives_a_whole_batch(project: Project):
     project.wait_for("total 6")
 
 
+@pytest.mark.slow
 def test_delayed_tasks_do_not_block_the_worker(project: Project):
     project.submit(f"for _ in range({3 * PREFETCH}): note.apply_async(['later'], countdown=3600)")
     project.submit("note.delay('now')")
     project.wait_for("now")
 
 
+@pytest.mark.slow
 def test_flower_lists_a_finished_task(project: Project):
     port = free_ports()
     project.celery("flower", "--address=127.0.0.1", f"--port={port}")
@@ -127,6 +129,7 @@ def test_flower_lists_a_finished_task(project: Project):
     eventually_sync(lambda: lists("/api/tasks?state=SUCCESS", task_id), "the task in Flower")
 
 
+@pytest.mark.slow
 def test_worker_continues_after_up_is_killed(idle: Project):
     idle.start_worker()
     idle.up.kill9()
@@ -135,14 +138,7 @@ def test_worker_continues_after_up_is_killed(idle: Project):
     idle.wait_for("after")
 
 
-def test_confirmed_task_survives_when_up_is_killed(idle: Project):
-    idle.submit("note.delay('before')")
-    idle.up.kill9()
-    idle.start_up()
-    idle.start_worker()
-    idle.wait_for("before")
-
-
+@pytest.mark.slow
 def test_status_reports_only_the_task_queue_as_unserved(idle: Project):
     idle.submit("""
 app.conf.result_backend = "rpc://"

@@ -25,6 +25,7 @@ pytestmark = [
     pytest.mark.skipif(
         f"celery=={version('celery')}" not in CONSTRAINTS.read_text(), reason="the harness is for the pinned Celery"
     ),
+    pytest.mark.slow,
 ]
 
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
@@ -123,7 +124,6 @@ def test_subset_of_celerys_tests_passes(suite: Path, services: Services):
     assert not failing_again(suite, services, failures(results))
 
 
-@pytest.mark.slow
 def test_tests_that_pass_on_celerys_worker_pass_on_ours(suite: Path, services: Services):
     theirs, ours = (run_suite(suite, services, worker) for worker in ("celery", "fogactors"))
     expected = theirs.keys() - failures(theirs)

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 HERE = Path(__file__).parent
 
 
@@ -34,12 +36,14 @@ def _environment(url: str) -> dict[str, str]:
     return {**os.environ, "AMQP_URL": url, "PYTHONPATH": str(HERE), "PYTHONWARNINGS": "ignore"}
 
 
+@pytest.mark.slow
 def test_celery_worker_runs_tasks_retries_and_delays(url: str, clients: Path):
     command = ["-m", "celery", "-A", "celery_app", "worker", "--concurrency", "2"]
     with worker(url, clients / "bin/python", *command):
         assert run(url, clients / "bin/python", "celery_app.py").split() == ["3", "1275", "pong", "2", "5"]
 
 
+@pytest.mark.slow
 def test_dramatiq_worker_runs_tasks_retries_and_delays(url: str, clients: Path, tmp_path: Path):
     command = ["-m", "dramatiq", "dramatiq_app", "--processes", "1", "--threads", "4"]
     with worker(url, clients / "bin/python", *command):

@@ -57,6 +57,7 @@ with traced("00-{TRACE}-{SPAN}-01"):
 """
 
 
+@pytest.mark.slow
 async def test_program_worker_and_worker_subprocess_share_one_trace(fog: Fog):
     (fog.folder / "shop.py").write_text(SHOP)
     worker = fog.start("worker", "shop:shop")

@@ -172,6 +172,7 @@ def frames(event: dict[str, Any]) -> dict[str, dict[str, Any]]:
     return {frame["function"]: frame for frame in exception(event)["stacktrace"]["frames"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [in_loop, in_thread, in_process])
 async def test_failed_task_sends_one_event_with_traceback_and_context(sent, task):
     async with shop.testing():
@@ -270,6 +271,7 @@ async def test_each_attempt_has_an_isolated_scope(sent):
     assert [each["message"] for each in event["breadcrumbs"]["values"]] == ["amex"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [in_thread, hung_coroutine, hung_process])
 async def test_event_continues_the_trace_of_the_submitter(sent, task):
     trace_id = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -309,12 +311,14 @@ async def test_each_scheduled_run_starts_a_new_trace(sent):
     assert len({event["contexts"]["trace"]["trace_id"] for event in sent()}) == 2
 
 
+@pytest.mark.slow
 async def test_child_process_flushes_its_events_when_it_exits(sent):
     async with shop.testing():
         await finish(warn)
     assert [(event["message"], event["tags"]["fogactors.name"]) for event in sent()] == [("low on ink", warn.name)]
 
 
+@pytest.mark.slow
 async def test_sentry_outage_neither_changes_nor_delays_outcomes(sent, monkeypatch, caplog):
     monkeypatch.setenv("SENTRY_OUTAGE", "1")
     async with shop.testing():
@@ -334,6 +338,7 @@ async def test_hung_thread_is_reported_with_its_stack_and_scope(sent):
     assert event["fingerprint"] == ["fogactors", "time_limit", hung_thread.name]
 
 
+@pytest.mark.slow
 async def test_task_that_always_crashes_sends_one_event(sent):
     async with shop.testing():
         await finish(crash)

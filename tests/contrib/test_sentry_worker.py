@@ -83,6 +83,7 @@ def port() -> Iterator[int]:
         server.shutdown()
 
 
+@pytest.mark.slow
 async def test_worker_and_child_process_use_the_setup_of_the_entry_module(fog: Fog, port: int):
     (fog.folder / "jobs.py").write_text(JOBS)
     (fog.folder / "entry.py").write_text(ENTRY.format(port=port))

@@ -272,6 +272,7 @@ async def test_real_redis_loads_backup_and_rejects_corrupt_one():
             await server.stop(grace_s=0)
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)

@@ -53,6 +53,7 @@ def handshake(folder: Path, name: str, client_folder: Path | None = None) -> Non
     assert not thread.is_alive()
 
 
+@pytest.mark.slow
 def test_server_certificate_is_valid_for_listed_names(tmp_path):
     folder = tmp_path / "certs"
     found = create_certs(folder, ["fog.example", "10.0.0.11"])
@@ -75,6 +76,7 @@ def test_keys_are_private_and_no_temporary_files_remain(tmp_path):
     assert sorted(each.name for each in folder.iterdir()) == ["ca.crt", "ca.key", "server.crt", "server.key"]
 
 
+@pytest.mark.slow
 def test_valid_certificate_is_reused_and_renewal_keeps_ca(tmp_path):
     create_certs(tmp_path)
     ca, server = (tmp_path / "ca.crt").read_bytes(), (tmp_path / "server.crt").read_bytes()

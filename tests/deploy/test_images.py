@@ -124,6 +124,7 @@ def test_wheel_for_the_images_is_reproducible_and_complete():
     assert not [name for name in names if name.endswith(".pyc") or "bundled" in name]
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_wheel_contains_the_deployment_files(tmp_path):
     command = ("git", "ls-files", "swarm", "images", "helm", "docs/prometheus", "actors.toml", "constraints.txt")

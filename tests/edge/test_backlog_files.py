@@ -98,6 +98,7 @@ async def test_default_budget_fits_a_small_disk(tmp_path, monkeypatch):
         assert site.backlog.report().limit == 90 * MIB
 
 
+@pytest.mark.slow
 async def test_files_still_count_after_a_restart(tmp_path):
     async with offline(tmp_path) as net:
         async with running_site(net):
@@ -118,6 +119,7 @@ async def test_file_of_a_rejected_task_is_deleted(tmp_path, task_id):
         await has_photos(site, count)
 
 
+@pytest.mark.slow
 async def test_dropped_tasks_free_their_files(tmp_path):
     async with offline(tmp_path) as net, running_site(net, overflow="drop-oldest") as site:
         handles = [await net.archive.submit(photo()) for _ in range(15)]
@@ -163,6 +165,7 @@ async def test_forwarded_event_keeps_its_file_for_local_handlers(tmp_path):
         await has_photos(site, 1)
 
 
+@pytest.mark.slow
 async def test_purge_frees_the_budget_of_files(tmp_path):
     async with offline(tmp_path) as net, running_site(net) as site:
         await fill(net, "normal")

@@ -69,6 +69,7 @@ async def test_task_waits_for_its_site(tmp_path):
         assert (await handle.result(TIMEOUT_S), net.ran) == ("north", ["north"])
 
 
+@pytest.mark.slow
 async def test_tasks_start_in_order(tmp_path):
     async with Network.open(tmp_path) as net, net.cams, net.running_site() as site:
         handles = [await net.look.options(on="north").submit(number) for number in range(100)]

@@ -176,6 +176,7 @@ async def enrolled(fleet: Fleet) -> AsyncIterator[RealSite]:
             await fleet.run("site", "remove", site.name)
 
 
+@pytest.mark.slow
 @pytest.mark.services
 async def test_operator_deploys_and_diagnoses_with_the_permissions_of_its_role(tmp_path, center):
     with Fleet.open(tmp_path, center) as fleet:
@@ -191,6 +192,7 @@ async def test_operator_deploys_and_diagnoses_with_the_permissions_of_its_role(t
             assert rollback.code == 0, rollback
 
 
+@pytest.mark.slow
 @pytest.mark.services
 async def test_other_roles_cannot_send_or_alter_a_release_or_use_the_site_option(tmp_path, center):
     with Fleet.open(tmp_path, center) as fleet:

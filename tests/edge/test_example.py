@@ -14,7 +14,7 @@ from tests.services import Mosquitto
 from tests.support.model import model_libraries
 from tests.support.page import free_port
 
-pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.asyncio, pytest.mark.slow]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "edge"
 

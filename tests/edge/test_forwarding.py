@@ -58,6 +58,7 @@ async def test_tasks_keep_their_order_after_a_failed_upload(tmp_path, iterations
         assert [task.id == first.id for task in net.queued()] == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iterations", range(8))
 async def test_events_keep_their_order_after_a_failed_upload(tmp_path, iterations):
     async with Network.open(tmp_path, online=False) as net:
@@ -104,6 +105,7 @@ async def test_event_with_a_payload_reaches_its_handler_with_its_origin(tmp_path
             assert net.ran == [("north", content)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_mb", [0.5, 2])
 async def test_interrupted_upload_resumes(tmp_path, size_mb):
     async with Network.open(tmp_path, online=False) as net, net.running_site():
@@ -159,6 +161,7 @@ async def test_urgent_task_overtakes_an_upload(tmp_path):
         assert len(net.queued("work.hub.low")) == 1
 
 
+@pytest.mark.slow
 async def test_backlog_keeps_ids_and_order_across_restart(tmp_path):
     async with Network.open(tmp_path, online=False) as net:
         async with net.running_site() as site:

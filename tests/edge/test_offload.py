@@ -83,6 +83,7 @@ async def test_missing_grant_is_reported(tmp_path):
         assert app.net.report.error == ""
 
 
+@pytest.mark.slow
 async def test_budget_usage_survives_restart_and_resets_daily(tmp_path, monkeypatch):
     async with center(tmp_path) as app:
         async with app.site(offload_mb=0.15):
@@ -132,6 +133,7 @@ async def test_offloading_continues_after_a_released_urgent_task_starts(tmp_path
         assert await (await app.work.submit("normal")).result(TIMEOUT_S) == "center"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"at_once": 1}], ids=["broker", "fair queue"])
 async def test_urgent_task_inherits_the_wait_of_overtaken_tasks(tmp_path, monkeypatch, options):
     def offload_large_task(conditions: Conditions) -> Decision:

@@ -81,6 +81,7 @@ async def test_site_runs_the_task_if_the_uplink_is_silent(tmp_path, options):
         assert await handle.result(TIMEOUT_S) == "site"
 
 
+@pytest.mark.slow
 async def test_reclaimed_task_expires_at_the_site(tmp_path, options, machine):
     async with center(tmp_path, **options) as app, app.site():
         handle = await start_at_center(app, "a", deadline_s=100)
@@ -126,6 +127,7 @@ async def test_site_outcome_cancels_the_late_central_run(tmp_path, options):
         assert await handle.result(TIMEOUT_S) == "site"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeout")
 async def test_late_central_result_wins_if_the_site_is_busy(tmp_path, options):
     async with center(tmp_path, **options) as app, app.site():
@@ -138,6 +140,7 @@ async def test_late_central_result_wins_if_the_site_is_busy(tmp_path, options):
         assert app.places("a") == ["center"]
 
 
+@pytest.mark.slow
 async def test_site_runs_the_task_if_the_center_fails(tmp_path, options):
     async with center(tmp_path, **options) as app, app.site():
         app.central_error = OSError("the GPU is missing")
@@ -147,6 +150,7 @@ async def test_site_runs_the_task_if_the_center_fails(tmp_path, options):
         assert await handle.result(TIMEOUT_S) == "site"
 
 
+@pytest.mark.slow
 async def test_failure_in_both_places_is_the_outcome(tmp_path, options):
     async with center(tmp_path, **options) as app, app.site():
         handle = await app.work.submit("a", failures=1)
@@ -177,6 +181,7 @@ async def test_site_runs_the_task_after_a_restart(tmp_path, options):
             assert await app.at_site.handle(handle.id).result(TIMEOUT_S) == "site"
 
 
+@pytest.mark.slow
 async def test_cancellation_reaches_the_central_run(tmp_path, options):
     async with center(tmp_path, **options) as app, app.site():
         handle = await start_at_center(app, "a")

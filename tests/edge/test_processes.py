@@ -211,6 +211,7 @@ async def test_full_disk_rejects_new_tasks_and_forwards_confirmed_ones(fog, cent
                 await handle.result(WAIT_S)
 
 
+@pytest.mark.slow
 async def test_center_shows_a_sites_failure_until_it_is_purged(fog, center):
     async def site_problems() -> list[str]:
         problems = json.loads((await fog.run("status", "--json", services=center)).out)["problems"]
@@ -236,6 +237,7 @@ async def test_center_shows_a_sites_failure_until_it_is_purged(fog, center):
         await eventually(is_healthy, "the site's next report")
 
 
+@pytest.mark.slow
 async def test_file_flow_call_and_tell_work_with_the_permissions_of_a_gateway(fog, center):
     async with behind_proxy(fog, center) as edge:
         await edge.start_site()
@@ -268,6 +270,7 @@ async def test_busy_site_offloads_with_the_permissions_of_a_gateway(fog, center)
         assert logs.err == Mentions(f"offloaded to the center as {handle.id}@{SITE}, because")
 
 
+@pytest.mark.slow
 async def test_removed_site_is_disconnected_and_cannot_log_in(fog, center):
     async with behind_proxy(fog, center) as edge:
         site = await edge.start_site()
@@ -283,6 +286,7 @@ async def test_update_reports_the_grants_that_it_removes(fog, center):
         assert updated.err == Mentions("removed from submits: hub")
 
 
+@pytest.mark.slow
 async def test_rotation_revokes_only_the_old_token(fog, center):
     async with enrolled(fog, center, SITE) as token, connected(replace(center, amqp_url=url_of(token))) as old:
         new = (await fog.run("site", "rotate", SITE, services=center)).out.strip()
@@ -298,6 +302,7 @@ async def test_credential_gives_no_access_to_other_sites_or_services(fog, center
         await check_confinement(url_of(token), SITE, f"south-{SITE}")
 
 
+@pytest.mark.slow
 async def test_second_gateway_takes_over(fog, center):
     async with behind_proxy(fog, center) as edge:
         gateways = [edge.gateway]

@@ -181,6 +181,7 @@ async def test_python_in_a_subprocess_imports_the_release(tmp_path):
         await deploy(fleet, *fleet.release("2.0", needs=["a-helper"], prelude=prelude), str(helper))
 
 
+@pytest.mark.slow
 async def test_two_sites_cannot_share_a_directory_for_releases(tmp_path):
     async with one_site(tmp_path) as (fleet, north, _):
         south = await fleet.add_site("south")
@@ -275,6 +276,7 @@ async def test_release_can_be_deployed_while_the_import_hangs(tmp_path):
         assert await site.describe() == "2.0 model 2.0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stage",
     ["starting", *(pytest.param(stage, marks=pytest.mark.slow) for stage in ("downloading", "installing", "done"))],

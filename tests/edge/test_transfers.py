@@ -36,6 +36,7 @@ def define_install(net: Network):
     return install
 
 
+@pytest.mark.slow
 async def test_download_shows_its_progress_at_the_center(tmp_path):
     async def has_progress() -> bool:
         return bool((await handle.status()).progress)
@@ -63,6 +64,7 @@ async def test_cancellation_stops_a_download(tmp_path):
         assert net.ran == ["later"]
 
 
+@pytest.mark.slow
 async def test_download_does_not_delay_later_commands_of_its_queue(tmp_path):
     async with Network.open(tmp_path) as net:
         install = define_install(net)
@@ -73,6 +75,7 @@ async def test_download_does_not_delay_later_commands_of_its_queue(tmp_path):
             assert site.uplink.transfers
 
 
+@pytest.mark.slow
 async def test_download_does_not_delay_a_later_command_with_a_small_file(tmp_path):
     async with Network.open(tmp_path) as net:
         install = define_install(net)

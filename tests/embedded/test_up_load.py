@@ -17,7 +17,7 @@ from tests.support.fog import Services, submitting
 from tests.support.worker_tasks import nap
 from tests.tasks.test_delays import DAY_S, all_on_time, submit_many, submit_short
 
-pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.asyncio, pytest.mark.slow]
 
 GROWTH_MB = 20
 

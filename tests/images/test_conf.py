@@ -41,6 +41,7 @@ def test_unsafe_settings_from_old_scheduler_are_not_used():
     assert not any("${" in value for value in store.values())
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
@@ -71,6 +72,7 @@ async def test_rabbitmq_accepts_and_applies_configuration(version):
         assert term in in_force, term
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)

@@ -170,6 +170,7 @@ def test_primary_that_restarts_empty_does_not_overwrite_replicas(members, primar
             assert client.sentinel_master(GROUP, return_responses=True)["num-other-sentinels"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.system
 def test_member_with_damaged_data_keeps_it_and_copies_the_primary(members, primary):
@@ -183,6 +184,7 @@ def test_member_with_damaged_data_keeps_it_and_copies_the_primary(members, prima
     assert copy.read_bytes() == damaged
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.system
 def test_cold_start_ignores_former_primary_with_old_data(members, primary):
@@ -334,6 +336,7 @@ def client_options(service: str, *, replicated: str) -> str:
     return stack.services[service]["environment"]["REDIS_CLI_OPTIONS"]
 
 
+@pytest.mark.slow
 @pytest.mark.services
 def test_single_redis_with_expired_certificate_is_healthy(members):
     name = members.names[0]
@@ -343,6 +346,7 @@ def test_single_redis_with_expired_certificate_is_healthy(members):
     assert not members.is_healthy(name, "--tls --cacert /run/secrets/tls_ca")
 
 
+@pytest.mark.slow
 @pytest.mark.services
 def test_member_with_expired_certificate_is_healthy_and_logs_the_cause(members):
     name = members.names[0]
@@ -370,6 +374,7 @@ def test_members_keep_running_and_replicating_after_certificate_expires(members)
         assert client.info("replication")["min_slaves_good_slaves"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.parametrize("single", [True, False], ids=["single", "replicated"])
 def test_changed_roles_apply_without_a_restart(members, single):

@@ -64,6 +64,7 @@ class StackRabbitMQ(TlsRabbitMQ):
         (self.home / "conf.d/listeners.conf").write_text(text + "management.ssl.ip = 127.0.0.1\n")
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)

@@ -123,6 +123,7 @@ async def test_root_ca_that_expires_before_its_intermediate_is_read(tmp_path):
     assert found[f"the CA in {bundle}"] == 5
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.asyncio
 async def test_expired_certificates_are_the_first_problem(tmp_path):

@@ -109,6 +109,7 @@ async def start_worker(fog: Fog, broker: Broker) -> None:
     await fog.start("worker", "shop:service", "--processes", "1", services=services).line(" is up ")
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 async def test_queue_restored_by_worker_is_reported_until_acknowledged(fog: Fog, broker: Broker):
     operator = broker.as_user("operator")
@@ -128,6 +129,7 @@ async def test_queue_restored_by_worker_is_reported_until_acknowledged(fog: Fog,
     assert await problems(fog, operator) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 async def test_status_names_the_command_that_restores_missing_items(fog: Fog, broker: Broker):
     operator = broker.as_user("operator")
@@ -145,6 +147,7 @@ async def test_status_names_the_command_that_restores_missing_items(fog: Fog, br
     assert await problems(fog, operator) == {}
 
 
+@pytest.mark.slow
 async def test_status_names_the_command_that_restores_a_site(fog: Fog, broker: Broker):
     site = f"north-{broker.suffix}"
     assert (await fog.run("site", "add", site)).code == 0
@@ -158,6 +161,7 @@ async def test_status_names_the_command_that_restores_a_site(fog: Fog, broker: B
         await fog.run("site", "remove", site)
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 @pytest.mark.parametrize("policy", ["fog.retry.4", "fog.due.work.*"])
 async def test_task_delayed_while_a_policy_was_missing_runs_when_due(fog: Fog, broker: Broker, policy: str):

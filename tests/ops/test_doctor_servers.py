@@ -164,6 +164,7 @@ CURED_BY_A_PERSON = (
 )
 
 
+@pytest.mark.slow
 async def test_doctor_reports_each_injected_fault_with_fix(site: Site):
     await site.start()
     for faults in CURED_BY_A_COMMAND:
@@ -177,6 +178,7 @@ async def test_doctor_reports_each_injected_fault_with_fix(site: Site):
 # -- faults that need another broker or another container
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 async def test_doctor_detects_unsupported_priority_levels(fog: Fog):
     (fog.folder / "actors.toml").write_text('[queues.jobs]\npriority = "levels"\n')
@@ -219,10 +221,12 @@ def small_container() -> Iterator[tuple[str, ...]]:
         group.rmdir()
 
 
+@pytest.mark.slow
 async def test_doctor_detects_container_smaller_than_largest_tier(small_container, fog: Fog):
     assert "docker update --memory 1216m CONTAINER" in (await doctor(fog, via=small_container)).values()
 
 
+@pytest.mark.slow
 async def test_doctor_lists_checks_it_cannot_run(fog: Fog):
     done = await fog.run("doctor", BUS__MANAGEMENT_URL="http://nobody:x@127.0.0.1:1")
     assert done.out == Mentions("topology", "http://127.0.0.1:1")

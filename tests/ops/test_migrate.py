@@ -93,6 +93,7 @@ async def clear(services: Services, *queues: str) -> None:
             await bus.purge(queue)
 
 
+@pytest.mark.slow
 async def test_messages_move_once_and_in_order(services):
     await clear(services, QUEUE)
     async with running(services) as up:
@@ -125,6 +126,7 @@ async def test_migration_is_blocked_while_flow_is_running(services):
             await up.move("queues")
 
 
+@pytest.mark.slow
 async def test_long_queue_on_disk_moves_in_order(services, tmp_path):
     await clear(services, QUEUE)
     async with Journal.open(tmp_path, sync="normal") as journal, running(services) as up:
@@ -280,6 +282,7 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert await StepStore(new).get(one, "charge") == "7"
 
 
+@pytest.mark.slow
 async def test_schedules_are_copied_and_not_rewound_on_rerun(services):
     old = stored(f"s{uuid4().hex}/report", "old")
     async with running(services) as up, open_store(services) as new:
@@ -350,6 +353,7 @@ async def run(*words: str) -> str:
     return done.stdout.decode() or done.stderr.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [pytest.param(True, marks=pytest.mark.slow), False])
 async def test_queued_tasks_run_on_new_broker(shop: str, fog: Fog, is_running: bool):
     target = ("--to", fog.services.amqp_url, "--store", fog.services.redis_url, "--json")

@@ -62,6 +62,7 @@ def fogactors(*words, folder, **env):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_failed_probe_prints_problems_and_exits_1(tmp_path):
@@ -87,6 +88,7 @@ async def test_failed_probe_prints_problems_and_exits_1(tmp_path):
     assert (done.returncode, done.stdout) == (1, Mentions(f"127.0.0.1:{port}", "Connection refused"))
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("words", "env", "says"),

@@ -38,6 +38,7 @@ async def look(services: Services, *names: str) -> Queues:
         return await read_queues(clients, names)
 
 
+@pytest.mark.slow
 @pytest.mark.also_up(in_ci=True)
 async def test_queue_shows_ready_and_unacked_counts(fog):
     await fill(fog.services, 5)
@@ -51,6 +52,7 @@ async def test_queue_shows_ready_and_unacked_counts(fog):
         await eventually(as_expected, "three messages that wait, and two that are held")
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_shared_delay_queues_are_summed(fog):
     async with connected(fog.services) as bus:
@@ -65,6 +67,7 @@ async def test_shared_delay_queues_are_summed(fog):
     assert ["(delays", "and", "retries)", "1"] in [line.split() for line in done.out.splitlines()]
 
 
+@pytest.mark.slow
 async def test_queue_lengths_are_available_without_management_api(fog):
     await fill(fog.services, 3)
     alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
@@ -100,6 +103,7 @@ async def queue_without_worker(services: Services, monkeypatch) -> str:
     return f"work.{shop.name}"
 
 
+@pytest.mark.slow
 async def test_queue_without_worker_is_purged_without_management_api(fog, monkeypatch):
     queue = await queue_without_worker(fog.services, monkeypatch)
     alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
@@ -128,6 +132,7 @@ async def test_unknown_queue_name_is_rejected(fog):
     assert (done.code, done.said[-1]) == (1, Mentions("fogactors:", "nix"))
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_task_waits_in_paused_queue_and_runs_after_resume(fog):
     assert (await fog.run("pause", "--queue", "tasks.norma?")).out == "paused tasks.normal\n"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 from urllib.parse import quote
@@ -58,6 +57,7 @@ async def see(services: Services, data: object, *, ends: bool = False) -> None:
     await eventually(is_seen, f"{'the end of ' if ends else ''}{data!r}")
 
 
+@pytest.mark.slow
 async def test_status_is_healthy_once_reaper_runs(alone):
     await see(alone.services, "no_reaper")
     ill = await alone.run("status")
@@ -71,22 +71,7 @@ async def test_status_is_healthy_once_reaper_runs(alone):
     assert "dlq-reaper" in well.out
 
 
-@pytest.mark.also_up
-async def test_tasks_without_worker_are_reported(fog):
-    async with connected(fog.services) as bus:
-        await bus.publish(TASKS, "normal.heavy", Message(b"{}"))
-
-    async def names_the_command() -> bool:
-        done = await fog.run("status", "--json")
-        answer = json.loads(done.out)
-        assert (done.code, answer["ok"]) == (1, False)
-        problems = [(each["code"], each["what"], each["todo"]) for each in answer["problems"]]
-        command = "fogactors run tier-executor --tier heavy --import MODULE"
-        return ("no_worker", Mentions("tasks.normal.heavy", 1), command) in problems
-
-    await eventually(names_the_command, "the problem and its command")  # the management API may still return stale data
-
-
+@pytest.mark.slow
 async def test_full_queue_is_reported(alone):
     vhost = quote(alone.services.vhost, safe="")
     policy = {"pattern": r"^tasks\.normal$", "definition": {"max-length": 2}, "apply-to": "queues"}
@@ -106,20 +91,13 @@ async def test_status_reports_results_waiting_to_be_stored(alone):
         await bus.purge(RESULTS_PENDING)
 
 
+@pytest.mark.slow
 async def test_slow_store_is_reported_as_overloaded(own):
     async with TcpProxy.to_url(own.services.redis_url) as proxy:
         proxy.link.round_trip_s = 1.1
         problems = await found(replace(own.services, redis_url=proxy.url))
     assert Mentions("store_overloaded") in problems
     assert Mentions("store_unavailable") not in problems
-
-
-async def test_memory_alarm_is_reported(own):
-    await own.broker.ctl("set_vm_memory_high_watermark", "0")
-    try:
-        await see(own.services, ("broker_alarm", "memory"))
-    finally:
-        await own.broker.ctl("set_vm_memory_high_watermark", "0.6")
 
 
 async def test_doctor_finishes_during_an_alarm_that_it_cannot_see(own, alone):

@@ -63,6 +63,7 @@ def test_show_does_not_contact_broker(command):
     assert len(as_json["queues"]) == len(fog_topology().queues)
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 def test_apply_creates_topology_and_is_idempotent(command, bare):
     before = command("topology", "diff")
@@ -78,6 +79,7 @@ def test_apply_creates_topology_and_is_idempotent(command, bare):
     assert (diff.code, diff.out) == (0, Mentions(COUNT))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [False, True])
 def test_apply_allows_canaries_for_older_sites_unless_revoked(command, bare, is_revoked: bool):
     site = f"north{uuid4().hex[:8]}"
@@ -169,6 +171,7 @@ def test_exporting_user_can_log_in_after_broker_imports_the_definitions(command,
 # -- roles on a broker with a different topology
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classic", "stream"])
 def test_role_exits_with_one_line_error_on_queue_type_mismatch(command, bare, kind):
     anyio.run(apply_topology, bare)
@@ -182,6 +185,7 @@ def test_role_exits_with_one_line_error_on_queue_type_mismatch(command, bare, ki
     assert done.err == Mentions("fogactors topology diff")
 
 
+@pytest.mark.slow
 def test_role_exits_with_one_line_error_on_missing_queue(command, bare):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)
@@ -246,6 +250,7 @@ def test_unreachable_broker_is_an_outage(command, bare):
     assert command("topology", "apply", services=stopped).code == 3
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_executor_needs_no_configure_permission(fog):
     """The only exception is the executor's queue on the control exchange."""

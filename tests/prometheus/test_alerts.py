@@ -67,6 +67,7 @@ def test_rules_are_valid(promtool):
     promtool("check", "rules", RULES)
 
 
+@pytest.mark.slow
 def test_expected_alerts_fire_in_each_scenario(promtool):
     promtool("test", "rules", SITUATIONS)
 
@@ -122,6 +123,7 @@ def test_documented_configuration_is_valid(promtool, tmp_path):
     assert yaml.safe_load(block)["rule_files"] == [RULES.name]
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.versions
 @pytest.mark.asyncio

@@ -85,6 +85,7 @@ async def installed(broker: RabbitMQ, folder: Path, user: User = METRICS) -> Asy
             system.fog.clean_up()
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("keeps_delays", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_alert_fires_when_the_store_loses_data(broker, tmp_path, keeps_delays):
@@ -106,6 +107,7 @@ async def test_alert_fires_when_the_store_loses_data(broker, tmp_path, keeps_del
     assert "problems.md#store_data_lost" in alert["annotations"]["description"]
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_alert_fires_for_an_expiring_certificate(broker, tmp_path):
     async with (
@@ -168,24 +170,7 @@ def _without_repairs(brokers: Brokers) -> Iterator[None]:
             node.process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.asyncio
-async def test_problems_are_exported_during_a_broker_alarm(broker, tmp_path):
-    async with installed(broker, tmp_path) as system:
-        await system.start_sink()
-        await system.wait_for("broker_alarm", "critical", 0)
-        await broker.ctl("set_vm_memory_high_watermark", "0")
-        try:
-            await system.wait_for("broker_alarm", "critical")
-            await system.store.kill9()
-            page = await system.wait_for("store_unavailable", "critical")
-            assert page["fogactors_problem", "broker_alarm", "critical"] == 1
-            assert page["fogactors_problem", "broker_unavailable", "critical"] == 0
-            assert "broker_alarm" in [problem["code"] for problem in (await system.status())["problems"]]
-        finally:
-            await broker.ctl("set_vm_memory_high_watermark", "0.6")
-        await system.wait_for("broker_alarm", "critical", 0)
-
-
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_problems_are_exported_during_a_broker_outage(broker, tmp_path):
     async with installed(broker, tmp_path) as system:

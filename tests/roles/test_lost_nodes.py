@@ -38,6 +38,7 @@ async def test_killed_node_is_reported_until_forgotten(fog):
         assert not await is_lost()
 
 
+@pytest.mark.slow
 async def test_graceful_stop_is_not_a_loss(fog):
     async with open_store(fog.services) as store:
         command = await start_node(fog, store, "south")

@@ -32,6 +32,7 @@ async def findings(fog: Fog, services: Services) -> tuple[set[str], list[str]]:
     return {problem["code"] for problem in report["problems"]} - {"no_reaper"}, report["unchecked"]
 
 
+@pytest.mark.slow
 async def test_tasks_and_status_work_on_a_managed_redis(fog):
     async with started(RestrictedRedis(renamed=("CONFIG", "INFO", "CLIENT", "HELLO"))) as redis:
         managed = replace(fog.services, redis_url=redis.url)
@@ -51,6 +52,7 @@ async def test_worker_and_commands_exit_on_an_evicting_store(fog):
         assert "store_eviction" in (await findings(fog, evicting))[0]
 
 
+@pytest.mark.slow
 async def test_store_without_persistence_is_rejected_unless_accepted(fog):
     async with started(RedisServer(config={"appendonly": "no"})) as redis:
         volatile = replace(fog.services, redis_url=redis.url)
@@ -106,6 +108,7 @@ class TestBroker:
             with raises(BrokerUnsupported, broker.version):
                 await EventBus(broker=broker.amqp_url, source="shop").__aenter__()
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("version", EACH_VERSION)
     async def test_doctor_reports_default_dead_letter_settings(self, fog, version):
         async with started(RabbitMQ(version, advanced="[].\n")) as broker:
@@ -113,6 +116,7 @@ class TestBroker:
             assert "default_dead_letter_settings" in (await findings(fog, stock))[0]
             assert await broker.api("GET", "/api/queues") == []
 
+    @pytest.mark.slow
     async def test_doctor_accepts_the_settings_in_the_compose_file(self, fog):
         command = COMPOSE["services"]["redis"]["command"].replace("${FOG_REDIS_MEMORY:-512mb}", "512mb")
         words = shlex.split(command)[1:]

@@ -30,6 +30,7 @@ async def opened(asked: Settings, up: anyio.Event) -> None:
     up.set()
 
 
+@pytest.mark.slow
 async def test_role_waits_for_queues_to_be_created(bare):
     up = anyio.Event()
     with anyio.fail_after(2 * DEADLINE_S):
@@ -42,6 +43,7 @@ async def test_role_waits_for_queues_to_be_created(bare):
             await up.wait()
 
 
+@pytest.mark.slow
 async def test_role_waits_for_its_user_to_be_created(services):
     url = services.as_user("late", "late-password").amqp_url
     up = anyio.Event()

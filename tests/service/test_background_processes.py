@@ -9,7 +9,7 @@ import pytest
 from tests.support.fog import Fog, Services
 from tests.support.proxy import TcpProxy
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 SERVICE = """
 import asyncio

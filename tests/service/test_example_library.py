@@ -27,7 +27,7 @@ from tests.support.cache import ROOT
 from tests.support.fog import Command, Services, apply_topology, connected
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 DEADLINE_S = 90
 TRIGGER = """
@@ -193,7 +193,6 @@ class Site:
         await self.database.query("DELETE FROM held")
 
 
-@pytest.mark.slow
 async def test_site_survives_database_restart_deploy_and_rollback(
     django_python: Path, postgresql: PostgreSQL, bare: Services, tmp_path: Path
 ):

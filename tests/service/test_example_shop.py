@@ -51,6 +51,7 @@ def test_example_runs_in_one_process():
     assert sorted(line for line in printed if line.startswith("mail")) == MAILS
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.asyncio
 async def test_example_uses_worker_when_environment_sets_broker_and_store(fog: Fog, monkeypatch: pytest.MonkeyPatch):

@@ -32,5 +32,6 @@ assert not calls, calls
 """
 
 
+@pytest.mark.slow
 def test_library_does_not_touch_the_garbage_collector():
     subprocess.run([sys.executable, "-c", APPLICATION], check=True, timeout=60)

@@ -675,6 +675,7 @@ async def test_time_limit_is_reported_once_with_the_stack_of_the_function(instal
     assert task.__name__ in [frame.name for frame in traceback.extract_tb(failures.seen[0][1].error.__traceback__)]
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_worker_reports_to_middleware_that_its_child_process_lacks(install):
@@ -684,6 +685,7 @@ async def test_worker_reports_to_middleware_that_its_child_process_lacks(install
     assert failures.summary() == [("RemoteError", "failed", True)]
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_crashes_are_reported_until_the_task_is_lost(install):
@@ -796,6 +798,7 @@ async def test_slow_failure_hook_does_not_turn_an_exception_into_a_timeout(insta
         assert (await outcome(fail_in_loop.options(time_limit=0.1, retry=0))).error.type == "KeyError"
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.system
 async def test_worker_stops_waiting_for_a_failure_hook_that_hangs(install, caplog):

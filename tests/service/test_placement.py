@@ -189,6 +189,7 @@ async def test_migration_copies_placements():
     assert await target.members(placements_key("lab")) == {"light@gpu"}
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_task_in_worker_process_reads_its_node_and_submits_labeled_task():

@@ -154,6 +154,7 @@ def misuse() -> list[str]:
     return seen
 
 
+@pytest.mark.slow
 async def test_resources_are_opened_once_and_only_in_child_process(folder: Path):
     async with lab.testing():
         for _ in range(3):
@@ -180,6 +181,7 @@ async def test_failed_resource_is_reopened_without_using_an_attempt(folder: Path
         assert (await handle.outcome(timeout=30)).attempts == 1
 
 
+@pytest.mark.slow
 async def test_awaitable_resource_is_not_awaited():
     async with lab.testing():
         assert await (await is_downloading.submit()).result(timeout=30)
@@ -239,6 +241,7 @@ def submit_duplicate() -> None:
     lab.blocking.submit(double.options(id="second", idempotency_key="key"), 1)
 
 
+@pytest.mark.slow
 async def test_custom_id_of_a_duplicate_from_child_process_has_a_result():
     async with lab.testing():
         await double.options(idempotency_key="key").submit(1)
@@ -313,6 +316,7 @@ def hang() -> None:
     query_database()
 
 
+@pytest.mark.slow
 async def test_child_process_releases_its_slot_while_it_waits():
     async with lab.testing(serve=("light",)):
         assert await (await wait_for_double.submit()).result(timeout=30) == 42
@@ -324,6 +328,7 @@ async def test_child_process_runs_flows(is_async: bool):
         assert await (await run_flows.submit(is_async)).result(timeout=30) == ([0, 2, 4], 6, ["succeeded"] * 3)
 
 
+@pytest.mark.slow
 async def test_task_can_catch_its_soft_time_limit():
     async with lab.testing():
         assert await (await export.submit(cleans_up=True)).result(timeout=30) == "cleaned up"
@@ -334,6 +339,7 @@ async def test_log_handler_does_not_suppress_the_soft_time_limit():
         assert (await (await log_at_soft_limit.submit()).outcome(timeout=60)).error.type == "SoftTimeLimitExceeded"
 
 
+@pytest.mark.slow
 async def test_uncaught_soft_time_limit_stops_the_programs_of_the_task(folder: Path):
     async with lab.testing():
         await (await run_program.submit()).outcome(timeout=60)
@@ -341,6 +347,7 @@ async def test_uncaught_soft_time_limit_stops_the_programs_of_the_task(folder: P
         await eventually(lambda: not psutil.pid_exists(pid), "the exit of the program", timeout=30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "kind"), [(export.call(cleans_up=False), "SoftTimeLimitExceeded"), (hang.call(), "TimeLimitExceeded")]
 )

@@ -140,16 +140,7 @@ async def dead_letters(services: Services) -> int:
         return (await bus.inspect(DLQ)).ready
 
 
-async def test_worker_runs_submitted_tasks_that_submit_other_tasks(fog: Fog):
-    app = Application(fog)
-    code = app.load()
-    worker = await app.worker()
-    async with code.service:
-        handle = await code.double_all.submit([1, 2, 3])
-        assert await handle.result(timeout=30) == [2, 4, 6]
-    assert (await worker.stop()).code == 0
-
-
+@pytest.mark.slow
 async def test_services_on_one_broker_never_receive_each_others_tasks(fog: Fog):
     one, other = Application(fog), Application(fog)
     await one.worker()
@@ -160,6 +151,7 @@ async def test_services_on_one_broker_never_receive_each_others_tasks(fog: Fog):
     assert await dead_letters(fog.services) == 0
 
 
+@pytest.mark.slow
 async def test_new_tasks_wait_for_updated_worker_during_rolling_deploy(fog: Fog):
     app = Application(fog)
     old = await app.worker()
@@ -245,6 +237,7 @@ async def test_resource_that_fails_to_open_stops_only_the_code_that_uses_it(fog:
     assert (await worker.stop()).code == 0
 
 
+@pytest.mark.slow
 async def test_executor_runs_service_named_in_settings(fog: Fog):
     app = Application(fog)
     executor = fog.start("run", "tier-executor", "--tier", "light", TASKS__SERVICE=f"{app.module}:service")
@@ -255,6 +248,7 @@ async def test_executor_runs_service_named_in_settings(fog: Fog):
     assert (await executor.stop()).code == 0
 
 
+@pytest.mark.slow
 async def test_worker_runs_tasks_at_configured_concurrency(fog: Fog):
     app = Application(fog, MEETING)
     worker = fog.start("worker", f"{app.module}:service", "--concurrency", "20")
@@ -263,10 +257,3 @@ async def test_worker_runs_tasks_at_configured_concurrency(fog: Fog):
     async with code.service:
         handles = await code.service.submit_many(code.meet.call(20) for _ in range(20))
         assert [await handle.result(timeout=30) for handle in handles] == [20] * 20
-
-
-async def test_service_task_can_be_submitted_from_shell(fog: Fog):
-    app = Application(fog)
-    await app.worker()
-    done = await fog.run("submit", "--service", f"{app.module}:service", "double", "number=21")
-    assert (done.code, done.out.strip()) == (0, "42")

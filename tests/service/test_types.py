@@ -27,6 +27,7 @@ def run(folder: Path, *command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_mypy_rejects_exactly_the_marked_lines(tmp_path: Path):
     report = run(tmp_path, "mypy", "--strict", str(PROGRAM))
     assert {int(line) for line in re.findall(r":(\d+): error: ", report)} == REFUSED, report

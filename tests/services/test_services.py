@@ -61,6 +61,7 @@ def version(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.system
 async def test_confirmed_message_survives_kill9_and_stop_cleans_up(version: str) -> None:
@@ -123,6 +124,7 @@ def postgresql_here() -> None:
     possible(POSTGRESQL)
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.system
 @pytest.mark.usefixtures("postgresql_here")
@@ -153,6 +155,7 @@ async def test_startup_error_includes_server_log() -> None:
         await RedisServer(config={"nonsense": "yes"}).start()
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
 async def test_sweep_stops_orphaned_servers() -> None:
@@ -168,6 +171,7 @@ async def test_sweep_stops_orphaned_servers() -> None:
     assert name not in [record.folder.name for record in state.records()]
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -184,6 +188,7 @@ async def test_run_command_stops_its_services_after_a_signal(number: signal.Sign
     assert not is_open(port)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("redis_here")
 def test_run_command_propagates_exit_code_and_reuses_existing_services() -> None:
     environment = {**os.environ, "FOGACTORS_TEST_REDIS_URL": "redis://elsewhere"}

@@ -56,6 +56,7 @@ def test_fixed_seeds_use_every_feature_and_fault():
     assert {name for plan in plans for name in plan.faults} == set(FAULTS)
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_same_seed_gives_same_trace_in_another_process():
     def reports(*arguments, **env):
@@ -76,6 +77,7 @@ def test_simulation_ignores_local_fogactors_up_instances(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_failure_prints_a_timeline_and_a_command_that_repeats_it():
     failed = simulate("--bug", "release-permit-twice", "--features", "limits", "--seconds", 20, "--seeds", 20)

@@ -236,6 +236,7 @@ async def test_failover_after_the_check_is_an_outage():
                 await store.check_writable()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ACCESS_ROLES)
 async def test_every_role_passes_the_check_under_its_acl(walled, role):
     async with client(f"{walled.url_of(role)}?min_replicas=1") as store:

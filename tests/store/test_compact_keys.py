@@ -70,6 +70,7 @@ async def test_short_lived_keys_and_events_are_never_compact(store, keyspace, ke
     assert keyspace.keys("fog:keys:*") == []
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 async def test_twice_as_many_compact_keys_fit():
     async def capacity(ttl_s: float) -> int:

@@ -163,6 +163,7 @@ async def check_other_work(store: Store) -> None:
     await ActorInspection(store).summary()
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("index", range(len(FEATURES)), ids=lambda index: f"{index}-{FEATURES[index][0][0]}")
 def test_corruption_affects_only_the_corrupt_entry(index):

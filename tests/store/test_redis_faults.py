@@ -108,6 +108,7 @@ async def all_work(store: Store) -> None:
 # -- the network
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stall", "half_open"])
 async def test_every_method_times_out_when_redis_is_unresponsive(server: RedisServer, how: str):
     async with far(server) as (store, proxy):
@@ -248,6 +249,7 @@ async def test_listener_survives_broken_connection(server: RedisServer):
             tasks.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stall", "half_open"])
 async def test_listener_on_dead_connection_raises(server: RedisServer, how: str):
     async with far(server) as (store, proxy), store.listen("dead") as notices:
@@ -265,6 +267,7 @@ async def test_listener_on_dead_connection_raises(server: RedisServer, how: str)
             assert await anext(again) == "after"
 
 
+@pytest.mark.slow
 async def test_listener_waits_as_long_as_redis_answers_pings(server: RedisServer):
     async with far(server) as (store, _), store.listen("still") as notices:
         with anyio.move_on_after(5) as scope:
@@ -309,6 +312,7 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
         await all_work(store)
 
 
+@pytest.mark.slow
 async def test_wrong_password_is_rejected_immediately(server: RedisServer):
     for login in (":wrong@", "nobody:wrong@", ""):
         async with client(f"redis://{login}127.0.0.1:{server.port}/0") as store:

@@ -121,6 +121,7 @@ async def without_end(fog: Fog, ids: set[str]) -> set[str]:
     return open_ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "end"),
     [

@@ -95,6 +95,7 @@ async def test_confirmed_write_is_on_a_replica(shared):
         assert await send(shared.servers[2], "EXISTS", f"fog:result:{task_id}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "observe",
     [
@@ -345,6 +346,7 @@ async def test_primary_that_resumes_during_a_failover_confirms_no_writes(monkeyp
             await eventually(is_promoted, "the promotion")
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_survey_reports_the_promoted_replica_during_a_failover():
     async with replicated_redis(down_after_s=NEVER_S) as redis:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -69,6 +68,7 @@ async def test_startup_succeeds_while_redis_is_down(fog):
         assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
 
 
+@pytest.mark.slow
 async def test_outage_lasts_until_redis_has_loaded_its_data(fog):
     # With these settings, Redis takes five seconds to load 1,000 keys. It accepts some commands during that time.
     config = {"appendonly": "no", "key-load-delay": "5000", "loading-process-events-interval-bytes": "1024"}
@@ -84,47 +84,6 @@ async def test_outage_lasts_until_redis_has_loaded_its_data(fog):
         assert (await executor.stop()).code == 0
         # If the outage had ended early, a request that Redis rejected while loading would have started another one.
         assert [each for each in executor.logged("StoreOutageStarted") if "loading" in each["error"]] == []
-
-
-@pytest.mark.parametrize("how", ["killed", "frozen"])
-async def test_results_survive_redis_outage_under_load(fog, tmp_path, how):
-    trace, feed = tmp_path / "trace", Counter()
-    trace.touch()
-    async with own_redis(fog) as server:
-        executor = await fog.executor()
-        async with submitting(fog.services) as submitter, connected(fog.services) as bus:
-            queue = await bus.open_exclusive(f"feed-{uuid4().hex}", (("results.topic", "results.success.#"),))
-            await bus.consume(queue, lambda each: feed.update([each.correlation_id]), prefetch=1000)
-            task, names = f"{fog.module}.append", [f"task-{n}" for n in range(100 if how == "killed" else 40)]
-            handles = [await submitter.submit_raw(task, line(trace, name)) for name in names[:20]]
-            await eventually(lambda: lines(trace) >= 5, "the first of them")
-            if how == "killed":
-                await server.kill9()
-            else:
-                os.kill(server.pid, signal.SIGSTOP)
-            handles += [await submitter.submit_raw(task, line(trace, name)) for name in names[20:]]
-
-            async def waiting() -> bool:
-                # This is more than an executor can hold at once, so the earlier tasks have been acked.
-                return (await bus.inspect("results.pending")).ready >= 10
-
-            await eventually(waiting, "results on the bus")
-            if how == "killed":
-                await server.restart()
-            else:
-                os.kill(server.pid, signal.SIGCONT)
-            await fog.role("dlq-reaper")
-            results = [await handle.outcome(DEADLINE_S) for handle in handles]
-            values = [(each.state, msgspec.json.decode(each.value), each.attempts) for each in results]
-            assert values == [("succeeded", name, 1) for name in names]
-            ids = dict.fromkeys((handle.id for handle in handles), 1)
-            await eventually(lambda: len(feed) == len(ids), "every notice")
-            assert (feed, lines(trace)) == (ids, len(ids)), "once each"
-        await eventually(lambda: executor.logged("StoreOutageEnded"), "that it is over")
-        events = [(each["level"], each["event"]) for each in executor.log if OUTAGE_EVENT.search(each["event"])]
-        assert events == [("warning", "StoreOutageStarted"), ("info", "StoreOutageEnded")]
-        assert (await executor.stop()).code == 0
-        assert not executor.logged("ActorExited")
 
 
 @pytest.mark.parametrize("seconds", [12, pytest.param(60, marks=pytest.mark.slow)])
@@ -239,6 +198,7 @@ async def unable_to_save(server: RedisServer, _proxy: TcpProxy) -> AsyncIterator
         yield mend
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "says"),
     [(failover, "read only replica"), (full, "maxmemory"), (unable_to_save, "MISCONF")],
@@ -277,6 +237,7 @@ async def test_no_result_is_lost_while_redis_rejects_writes(fog, trouble, says, 
                 assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
 
 
+@pytest.mark.slow
 async def test_revoked_redis_permission_does_not_fail_tasks(fog):
     name = f"fog-{uuid4().hex[:8]}"
     everything = ("on", ">secret", "~*", "&*", "+@all")

@@ -43,6 +43,7 @@ async def read(store: Store) -> bytes:
     return await store.transport.command("read", "GET", KEY)
 
 
+@pytest.mark.slow
 async def test_slow_upload_does_not_time_out(url: str):
     async with TcpProxy.to_url(url) as proxy, client(proxy.url) as store:
         proxy.link.round_trip_s, proxy.link.mbit_s = 0.05, MBIT_S
@@ -52,6 +53,7 @@ async def test_slow_upload_does_not_time_out(url: str):
         assert await read(store) == VALUE
 
 
+@pytest.mark.slow
 async def test_slow_download_does_not_time_out(url: str):
     async with TcpProxy.to_url(url) as proxy, client(proxy.url) as store:
         await write(store)
@@ -59,6 +61,7 @@ async def test_slow_download_does_not_time_out(url: str):
         assert await within(TIMEOUT_S, read(store)) == VALUE
 
 
+@pytest.mark.slow
 async def test_download_times_out_when_link_goes_silent(url: str):
     async with TcpProxy.to_url(url) as proxy, client(proxy.url) as store:
         await write(store)
@@ -75,6 +78,7 @@ async def test_download_times_out_when_link_goes_silent(url: str):
         proxy.cut()
 
 
+@pytest.mark.slow
 async def test_upload_to_silent_store_times_out(url: str):
     async with TcpProxy.to_url(url) as proxy, client(proxy.url) as store:
         proxy.link.round_trip_s = 0.05

@@ -6,7 +6,7 @@ from tests.support.errors import Mentions
 from tests.swarm.testbed import Testbed
 from tests.swarm.user_project import SERVERS, UserProject
 
-pytestmark = [pytest.mark.swarm, pytest.mark.slow]
+pytestmark = pytest.mark.swarm
 SIZE = 1
 
 
@@ -24,6 +24,7 @@ def test_one_broker_runs_tasks_and_reports_no_redundancy(project: UserProject) -
     assert project.containers(*SERVERS).keys() == {"rabbitmq1", "redis"}
 
 
+@pytest.mark.slow
 def test_backup_can_be_restored(project: UserProject) -> None:
     project.deploy("backup", "--out", "backups/first")
     project.deploy("restore", "backups/first", "--yes")
@@ -31,6 +32,7 @@ def test_backup_can_be_restored(project: UserProject) -> None:
         project.deploy("rabbitmq")
 
 
+@pytest.mark.slow
 def test_stack_grows_to_three_hosts(project: UserProject) -> None:
     for name in ("manager2", "manager3"):
         project.bed.hosts[name].join(project.manager, "manager")

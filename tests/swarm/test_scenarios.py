@@ -40,7 +40,7 @@ from tests.swarm.scenario import (
 from tests.swarm.shell import SwarmFailed, wait_for
 from tests.swarm.stack import BROKERS, VHOST, Stack
 
-pytestmark = pytest.mark.swarm
+pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 WHOLE = "whole, s"
 ABOVE_BASE = "image fogactors above its base, MB"
 FAULT_S = 60.0
@@ -83,7 +83,6 @@ def test_console_shows_cluster_and_executors_after_login(stack: Stack) -> None:
     assert "Cannot update" not in stack.console("/tasks")
 
 
-@pytest.mark.slow
 def test_concurrent_tasks_can_use_all_tier_memory(stack: Stack) -> None:
     share_mb = {tier.name: tier.memory_mb // tier.slots for tier in Settings().tiers}["heavy"]
     args = json.dumps({"mb": share_mb - WORKER_MB, "folder": "/tmp/fill", "together": 2})
@@ -95,7 +94,6 @@ def test_concurrent_tasks_can_use_all_tier_memory(stack: Stack) -> None:
     assert [event for event in stack.events("fog-node-3", began) if event["event"] == "WorkerCrashed"] == []
 
 
-@pytest.mark.slow
 def test_durable_actor_replies_fires_timer_and_submits_task(stack: Stack) -> None:
     began = time.time()
     stack.set_tasks_service("fog-node-3", "tests.swarm.orders:orders")
@@ -119,7 +117,6 @@ def test_site_that_is_enrolled_with_deploy_exec_runs_tasks(stack: Stack) -> None
         assert run_client(stack, *submit, "--timeout", "120", timeout=150).strip() == "2"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
 def test_edge_site_reconnects_after_all_brokers_restart(stack: Stack) -> None:
     """Each restarted sentinel removes the users that are not in `[users]`, but must keep those of the sites."""
@@ -133,7 +130,6 @@ def test_edge_site_reconnects_after_all_brokers_restart(stack: Stack) -> None:
         assert run_client(stack, *submit, "--timeout", "120", timeout=150).strip() == "2"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
 def test_edge_site_recovers_while_gateway_host_is_off(stack: Stack) -> None:
     submit = ("submit", "increment", "number=1", "--service", f"{LOAD_MODULES}:mixed", "--on", "north")
@@ -157,7 +153,6 @@ def test_edge_site_recovers_while_gateway_host_is_off(stack: Stack) -> None:
     assert failover.missed(figures, must) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rate", [100.0, 200.0, 300.0, 500.0])
 def test_baseline_load_has_no_publish_errors(stack: Stack, rate: float) -> None:
     """Measure the throughput for a minute without faults, as a baseline for the other scenarios."""
@@ -170,7 +165,6 @@ def test_baseline_load_has_no_publish_errors(stack: Stack, rate: float) -> None:
     assert it.report["refused"] == {}
 
 
-@pytest.mark.slow
 def test_demo_job_runs_on_swarm(stack: Stack) -> None:
     began = time.monotonic()
     said = json.loads(run_client(stack, "demo", "--no-workers", "--no-live", "--json", timeout=600))
@@ -184,7 +178,6 @@ def test_demo_job_runs_on_swarm(stack: Stack) -> None:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 @pytest.mark.versions
 @pytest.mark.parametrize("time_of_five", range(1, 6))
 def test_killed_node_recovers_without_losing_tasks(stack: Stack, time_of_five: int) -> None:
@@ -199,7 +192,6 @@ def test_killed_node_recovers_without_losing_tasks(stack: Stack, time_of_five: i
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 def test_another_node_acquires_lease_when_master_is_killed(stack: Stack) -> None:
     master = stack.redis("get", MASTER)
     must = {"another master, s": LEASE_S + 10, "whole after the restart, s": 45}
@@ -215,7 +207,7 @@ def test_another_node_acquires_lease_when_master_is_killed(stack: Stack) -> None
 
 
 @pytest.mark.overload
-@pytest.mark.parametrize("time_of_five", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 6))])
+@pytest.mark.parametrize("time_of_five", range(1, 6))
 def test_killing_all_brokers_loses_no_confirmed_tasks(stack: Stack, time_of_five: int) -> None:
     order = random.Random(SEED + time_of_five)
     with scenario(stack, f"all three killed {time_of_five}", must={WHOLE: 120}) as it:
@@ -227,7 +219,6 @@ def test_killing_all_brokers_loses_no_confirmed_tasks(stack: Stack, time_of_five
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 def test_cluster_recovers_from_quorum_loss_without_destructive_actions(stack: Stack) -> None:
     with scenario(stack, "the majority down for a minute") as it:
         it.strike()
@@ -255,7 +246,6 @@ def quorum_lost(stack: Stack, since: float) -> str:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 @pytest.mark.versions
 @pytest.mark.parametrize("broker", ["rabbitmq3", "rabbitmq1"])
 def test_wiped_node_rejoins_cluster(stack: Stack, broker: str) -> None:
@@ -267,7 +257,6 @@ def test_wiped_node_rejoins_cluster(stack: Stack, broker: str) -> None:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 def test_wiped_node_waits_for_unavailable_peer(stack: Stack) -> None:
     must = {"whole after the other was started, s": 120}  # Two nodes boot in sequence.
     with scenario(stack, "volume of rabbitmq2 wiped while rabbitmq3 was down", must=must) as it:
@@ -291,7 +280,6 @@ def waits_for(planned: list[dict[str, str]]) -> bool:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 def test_messages_flow_during_redis_outage(stack: Stack) -> None:
     must = {"heartbeats after Redis, s": 10, FIRST_CONFIRM: 5, NO_RUN: 5}
     with scenario(stack, "Redis killed, away for a minute", must=must) as it:
@@ -307,7 +295,6 @@ def test_messages_flow_during_redis_outage(stack: Stack) -> None:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 def test_partitioned_node_rejoins_cluster(stack: Stack) -> None:
     must = {"one cluster after healing, s": 30, FIRST_CONFIRM: SERVES_S}
     with scenario(stack, "one node's traffic cut for a minute", must=must) as it:
@@ -320,7 +307,6 @@ def test_partitioned_node_rejoins_cluster(stack: Stack) -> None:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 def test_stack_keeps_serving_while_host_is_disconnected(stack: Stack) -> None:
     [reaper], [sink] = stack.hosts_of("dlq-reaper"), stack.hosts_of("metrics-sink")
     host = next(name for name in (reaper, sink, "manager3") if name != "manager1")
@@ -340,7 +326,6 @@ def test_stack_keeps_serving_while_host_is_disconnected(stack: Stack) -> None:
 
 
 @pytest.mark.overload
-@pytest.mark.slow
 @pytest.mark.parametrize("time_of_three", [1, 2, 3])
 def test_stack_survives_outage_of_rabbitmq1_and_redis_host(stack: Stack, time_of_three: int) -> None:
     """This runs three times, because the time to find Redis depends on what the engines have already exchanged.
@@ -375,7 +360,6 @@ def has_container(stack: Stack, service: str, host: str) -> bool:
     return True
 
 
-@pytest.mark.slow
 def test_backup_restores_redis_and_broker_state(stack: Stack) -> None:
     folder, exchange = stack.bed.folder / "copy", f"/exchanges/{VHOST}/kept.by.a.copy"
     stack.redis("set", "fog:kept", "before")
@@ -391,7 +375,6 @@ def test_backup_restores_redis_and_broker_state(stack: Stack) -> None:
         it.wait_whole(60)
 
 
-@pytest.mark.slow
 def test_rolling_update_causes_no_failures(stack: Stack) -> None:
     tag = f"{stack.tag}-next"
     retag(stack.bed, stack.tag, tag)
@@ -405,7 +388,6 @@ def test_rolling_update_causes_no_failures(stack: Stack) -> None:
     assert all(image.endswith(f":{tag}") for image in stack.images())
 
 
-@pytest.mark.slow
 def test_simultaneous_update_loses_no_tasks(stack: Stack) -> None:
     """A plain `docker stack deploy` updates all three brokers and Redis at once, but the brokers stop in turn.
 

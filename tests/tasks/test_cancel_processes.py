@@ -124,6 +124,7 @@ async def cancelled(handle: Handle[object], found: str, note: str = "") -> None:
     assert time.monotonic() - began < WITHIN_S
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 @pytest.mark.parametrize("kind", ["in_loop", "in_thread", "in_process"])
 async def test_running_task_is_cancelled_within_five_seconds(fog, kind):
@@ -149,6 +150,7 @@ async def test_running_task_is_cancelled_within_five_seconds(fog, kind):
         assert (await handle.status()).state == "cancelled"
 
 
+@pytest.mark.slow
 async def test_cancelled_task_in_child_process_cleans_up(fog):
     async with ticking(fog) as it:
         await it.executor()
@@ -158,6 +160,7 @@ async def test_cancelled_task_in_child_process_cleans_up(fog):
         await eventually((it.folder / "ended").exists, "the cleanup", WITHIN_S)
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_cancelled_pending_and_delayed_tasks_never_run(fog):
     async with ticking(fog) as it, connected(fog.services) as bus:
@@ -176,6 +179,7 @@ async def test_cancelled_pending_and_delayed_tasks_never_run(fog):
         assert it.ticks == 1  # only the last task ran
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_task_awaiting_retry_can_be_cancelled(fog):
     async with ticking(fog) as it, connected(fog.services) as bus:
@@ -200,6 +204,7 @@ async def test_task_awaiting_retry_can_be_cancelled(fog):
         assert (await handle.outcome(1)).state == "cancelled"
 
 
+@pytest.mark.slow
 async def test_where_and_cancel_commands_report_task_status(fog):
     async with ticking(fog) as it:
         executor = await it.executor()
@@ -239,6 +244,7 @@ async def test_cancel_reports_unavailable_redis_and_still_stops_task(fog):
         assert (await handle.outcome(WITHIN_S)).state == "cancelled"  # the executor can reach Redis and records it
 
 
+@pytest.mark.slow
 async def test_commands_report_unavailable_broker_and_fall_back_to_redis(fog):
     async with ticking(fog) as it:
         await it.executor()
@@ -268,13 +274,3 @@ async def test_concurrent_cancellations_share_one_reply_queue(fog):
         names = [each["name"] for each in fog.services.api("GET", path)]
         assert len([name for name in names if ".order." in name and name.startswith("ctl.")]) == 1
         assert duration_s < 30  # each cancellation waits 1 s for replies, so they must run concurrently
-
-
-async def test_same_idempotency_key_from_two_processes_creates_one_task(fog):
-    async with ticking(fog) as it:
-        words = ("submit", f"{MODULE}.once", f"folder={it.folder}", "--tier", "light", "--key", "order-7", "--json")
-        first, second = fog.start(*words), fog.start(*words)
-        await it.executor()
-        results = [json.loads((await each.wait()).out) for each in (first, second)]
-        assert results[0]["task_id"] == results[1]["task_id"]
-        assert it.ticks == 1

@@ -21,7 +21,7 @@ from tests.support.fog import DEADLINE_S, Fog, Services, submitting
 from tests.support.polling import eventually
 from tests.tasks import clock_process
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 SKEWS = ("+1h", "-56y")

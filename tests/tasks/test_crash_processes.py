@@ -40,6 +40,7 @@ async def play(services, folder, *schedules):
     return stage
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("first", FIRST)
 async def test_crashes_never_lose_tasks_or_record_them_twice(services, tmp_path, first):
@@ -48,6 +49,7 @@ async def test_crashes_never_lose_tasks_or_record_them_twice(services, tmp_path,
     assert stage.crashes > 0
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_attempt_limit_holds_if_worker_crashes_before_ack(services, tmp_path):
     """The first ack of each process follows the publish of a retry."""

@@ -19,7 +19,7 @@ from tests.support.own import Own
 from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 DAY_S = 24 * 3600.0
 LONG_S = 1024

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import random
 import time
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,6 @@ from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
-from fogactors.tasks.executor.policy import GUARANTEE_EVERY
 from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
 from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
@@ -93,6 +91,7 @@ async def test_tasks_of_killed_executor_rerun_and_are_recorded_once(fog, tmp_pat
     assert (await notices(fog.services, handle.id)).count(handle.id) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 async def test_late_result_from_disconnected_executor_is_treated_as_duplicate(fog, tmp_path):
     at = urlsplit(fog.services.amqp_url)
@@ -115,6 +114,7 @@ async def test_late_result_from_disconnected_executor_is_treated_as_duplicate(fo
         assert (await notices(fog.services, handle.id)).count(handle.id) == 1
 
 
+@pytest.mark.slow
 async def test_broker_detects_dead_reaper_sooner_than_dead_worker(fog):
     """Until the broker closes a dead reaper's connections, no other reaper can act as the gateway."""
     await fog.role("dlq-reaper", NODE__NAME="reaper")
@@ -147,6 +147,7 @@ async def close_connections(services: Services, name: str) -> None:
 # -- 4: the broker cannot be reached
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["gone", "silent"])
 async def test_submit_without_broker_times_out_without_leaks(services, how):
     at = urlsplit(services.amqp_url)
@@ -206,40 +207,6 @@ async def resubmitted(submitter: Submitter, unsent: Message) -> None:
 # -- 9: publishing a retry fails or is not confirmed
 
 
-@pytest.mark.also_up
-@pytest.mark.versions
-async def test_attempt_limit_holds_if_worker_is_killed_between_retry_and_ack(fog, tmp_path):
-    cap, at = tasks.fail.settings.retry.attempts, urlsplit(fog.services.amqp_url)
-    retries: list[TaskMessage] = []
-    async with (
-        TcpProxy.to(at.hostname, at.port) as proxy,
-        submitting(fog.services) as submitter,
-        connected(fog.services) as bus,
-    ):
-        spy = await bus.open_exclusive("", (("retry.1", ""),))
-        await bus.consume(spy, lambda delivery: retries.append(decode(delivery.body, TaskMessage)), prefetch=1000)
-        first = await fog.executor(services=through(fog.services, proxy.port))
-        # The executor opens its publishing channel on first use, which needs replies. A complete retry opens it.
-        (warm_up := tmp_path / "warm-up").mkdir()
-        (warm_up / "go").touch()
-        await (await submitter.submit(tasks.fail, warm_up, until=2)).result(AGAIN_S)
-        await eventually(lambda: bool(retries), "the retry of the warm-up task")
-        retries.clear()
-        handle = await submitter.submit(tasks.fail, tmp_path)
-        await eventually((tmp_path / "run 1").exists, "the first run")
-        proxy.half_open()  # drops the publisher confirm for the retry
-        (tmp_path / "go").touch()
-        await eventually(lambda: bool(retries), f"the retry of {first}")
-        first.kill9()
-        other = await fog.executor()
-        outcome = await handle.outcome(AGAIN_S)
-        assert (outcome.state, outcome.attempts) == ("failed", cap)
-        await eventually(lambda: bool(other.logged("DuplicateResult")), f"the other copy comes to its end in {other}")
-        assert (await notices(fog.services, handle.id, "results.failed")).count(handle.id) == 1
-    assert max(task.attempt for task in retries) == cap
-    assert len(list(tmp_path.glob("run *"))) <= cap + 1
-
-
 @pytest.fixture
 def restricted(bare):
     """Provide a user that may publish anything except retries. The password equals the username."""
@@ -265,6 +232,7 @@ async def test_task_is_redelivered_if_its_retry_is_rejected(fog, bare, tmp_path)
         assert (outcome.state, outcome.attempts, bytes(outcome.value)) == ("succeeded", 2, b"2")
 
 
+@pytest.mark.slow
 @pytest.mark.versions
 async def test_task_is_dead_lettered_unchanged_if_all_retries_are_rejected(fog, bare, restricted, tmp_path):
     (tmp_path / "go").touch()
@@ -283,6 +251,7 @@ async def test_task_is_dead_lettered_unchanged_if_all_retries_are_rejected(fog, 
 # -- 14: blocking code in a handler
 
 
+@pytest.mark.slow
 async def test_blocking_task_is_logged_while_heartbeats_continue(fog):
     times = {"HEARTBEAT__INTERVAL_S": "0.1", "HEARTBEAT__TTL_S": "2", "HEARTBEAT__LOOP_BLOCKED_S": "1"}
     up = fog.start("up", "--tier", "light", "-i", fog.module, NODE__NAME="blocked", **times)
@@ -299,6 +268,7 @@ async def test_blocking_task_is_logged_while_heartbeats_continue(fog):
     assert alarm["level"] == "error"
 
 
+@pytest.mark.slow
 async def test_connection_survives_loop_blocked_for_30_seconds(fog):
     """Use the default settings, in which the AMQP heartbeat is 30 s."""
     times = {"HEARTBEAT__INTERVAL_S": "1", "HEARTBEAT__TTL_S": "3"}
@@ -341,6 +311,7 @@ async def watch_beats(services: Services, node: str, handle) -> tuple[list, floa
 # -- 16: priorities
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_high_priority_task_overtakes_low_priority_backlog(services):
     async with running(services, default_registry, "tier-executor") as system:
@@ -367,27 +338,3 @@ async def purge(services: Services, *priorities: str) -> None:
             *(f"tasks.{each}_priority" for each in priorities),
         ):  # requeued tasks arrive later
             await bus.purge(queue)
-
-
-@pytest.mark.also_up
-async def test_low_priority_tasks_progress_under_high_priority_load(services):
-    # Vary the durations, because tasks that finish simultaneously would request more work than is prefetched.
-    rng = random.Random(1)
-    async with connected(services) as bus, submitting(services) as submitter:
-        for count, priority in ((100, "low"), (300, "high")):
-            for _ in range(count):
-                await submitter.submit(tasks.nap.options(priority=priority), rng.uniform(0.01, 0.04))
-        assert [(await bus.inspect(f"tasks.{each}_priority")).ready for each in ("low", "high")] == [100, 300]
-    async with running(services, default_registry, "tier-executor") as system:
-        await system.recorder.wait_for(TaskStarted, count=300, timeout=30)
-        order = [event.priority for event in system.recorder.of(TaskStarted)]
-        await purge(services, "low", "high")
-    await purge(services, "low", "high")
-    # The low-priority consumer may start slightly later.
-    loaded = order[order.index("low") : 250]
-    assert len(loaded) > 200
-    # A task that is due must first be fetched from the broker, and other slots keep starting tasks meanwhile.
-    for at in range(len(loaded) - 3 * GUARANTEE_EVERY):
-        assert "low" in loaded[at : at + 3 * GUARANTEE_EVERY]
-    assert loaded.count("low") > 0.7 * len(loaded) / GUARANTEE_EVERY
-    assert loaded.count("high") > len(loaded) / 2

@@ -54,6 +54,7 @@ async def fill(submitter: Submitter) -> int:
     raise AssertionError(f"{FULL} refuses nothing")
 
 
+@pytest.mark.slow
 async def test_delayed_tasks_for_full_queue_do_not_block_other_queues(services, record_property):
     probes: dict[str, float] = {}
     waited: set[str] = set()

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.errors import Mentions
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 SHOP = """
 import asyncio

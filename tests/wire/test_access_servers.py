@@ -39,14 +39,12 @@ from fogactors.util.timings import Timings
 from fogactors.wire import Queue, Topology, fog_topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User, user_definitions
 from fogactors.wire.messages import TaskResult
-from fogactors.wire.topology import RESULTS_PENDING
 from fogactors.wire.work import work_queue
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.store import far
 from tests.store.walled import AclRedis
 from tests.support.errors import Mentions, raises
 from tests.support.fog import Fog, Services
-from tests.support.page import free_port, shows
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -185,6 +183,7 @@ async def test_reaper_may_reclaim_the_data_of_a_purged_task(walled: Walled, monk
             await eventually(is_reclaimed, "the reaper to delete the data")
 
 
+@pytest.mark.slow
 async def test_tasks_run_with_separate_user_per_role(fog: Fog, walled: Walled, tmp_path):
     executor = await fog.executor("light", **walled.as_("light"))
     helper = await fog.executor("medium", **walled.as_("medium"))
@@ -222,21 +221,6 @@ async def test_tasks_run_with_separate_user_per_role(fog: Fog, walled: Walled, t
         assert [line for line in errors if "refuse" in json.dumps(line).lower()] == []
 
 
-async def test_metrics_are_collected_with_separate_user_per_role(fog: Fog, walled: Walled):
-    port, often = free_port(), {"METRICS__INTERVAL_S": "0.5"}
-    executor = await fog.executor("light", **often, **walled.as_("light"))
-    reaper = await fog.role("dlq-reaper", **often, **walled.as_("reaper"))
-    sink = await fog.role("metrics-sink", METRICS__PORT=str(port), **often, **walled.as_("sink"))
-    assert (await fog.submit("add", "--args", '{"a": 1}', **walled.as_("submitter"))).code == 0
-    ended = ("fogactors_tasks_finished_total", "normal", "tier-executor", "succeeded", "light")
-    await shows(
-        port, {ended: 1, ("fogactors_queue_messages", "dlq"): 0, ("fogactors_queue_messages", RESULTS_PENDING): 0}
-    )
-    for command in (executor, reaper, sink):
-        assert (await command.stop()).code == 0
-        assert not [line for line in command.log if line["event"] == "MetricsLost"]
-
-
 async def test_restricted_users_can_cancel_pause_and_drain(fog: Fog, walled: Walled, tmp_path):
     executor = await fog.executor("light", **walled.as_("light"))
     submitter, operator = walled.as_("submitter"), walled.as_("operator")
@@ -255,6 +239,7 @@ async def test_restricted_users_can_cancel_pause_and_drain(fog: Fog, walled: Wal
     assert (await executor.wait()).code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux hides the memory of a process from its own account")
 async def test_process_task_cannot_read_executor_password(fog: Fog, walled: Walled):
     # Drop capabilities as a container does, because the tests may run as root, which can read every process.
@@ -265,6 +250,7 @@ async def test_process_task_cannot_read_executor_password(fog: Fog, walled: Wall
     assert (done.code, done.out.strip()) == (0, "[]"), f"{done} {executor}"
 
 
+@pytest.mark.slow
 async def test_admin_can_apply_and_diff_topology(fog: Fog, walled: Walled):
     boss = walled.as_("boss")
     assert (await fog.run("topology", "apply", **boss)).code == 0
@@ -391,6 +377,7 @@ async def all_of_it(number: int) -> int:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "words"), [("workers", ("worker", "{}")), ("executors", ("run", "tier-executor", "--tier", "light"))]
 )
@@ -445,6 +432,7 @@ async def double(number: int) -> int:
 """
 
 
+@pytest.mark.slow
 async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walled: Walled):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(FLOW.format(name=name))
@@ -463,6 +451,7 @@ async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walle
         assert await handle.result(30) == 42
 
 
+@pytest.mark.slow
 async def test_operator_can_manage_flows(fog: Fog, walled: Walled):
     name, operator = f"app_{uuid4().hex[:8]}", walled.as_("operator")
     (fog.folder / f"{name}.py").write_text(FLOW.format(name=name))
@@ -531,6 +520,7 @@ def one() -> int:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", ["calls", "server"])
 async def test_call_only_service_needs_no_other_permissions(fog: Fog, walled: Walled, job: str):
     name = f"app_{uuid4().hex[:8]}"

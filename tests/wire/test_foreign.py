@@ -55,6 +55,7 @@ def changed(old: str, new: str) -> str:
     return SCRIPT.replace(old, new)
 
 
+@pytest.mark.slow
 async def test_documented_script_submits_task_and_prints_result(fog):
     await executor(fog)
     result = await run(fog)
@@ -66,6 +67,7 @@ async def test_documented_script_submits_task_and_prints_result(fog):
     assert waited > -timedelta(seconds=1)
 
 
+@pytest.mark.slow
 async def test_documented_permissions_allow_submitting_but_not_reading_other_clients_replies(fog):
     name, vhost = f"fog-test-{uuid4().hex[:6]}", quote(fog.services.vhost, safe="")
     rights = [each.replace("\\|", "|") for each in PERMISSIONS]  # pipes are escaped in Markdown tables
@@ -84,6 +86,7 @@ async def test_documented_permissions_allow_submitting_but_not_reading_other_cli
         fog.services.api("DELETE", f"/users/{name}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "error"),
     [
@@ -101,6 +104,7 @@ async def test_client_receives_failure_reply_for_task_that_cannot_run(fog, old, 
         assert (await letter(result["task_id"])).error.type == error
 
 
+@pytest.mark.slow
 async def test_extra_fields_are_allowed_and_schema_is_optional(fog):
     await executor(fog)
     result = await run(fog, changed('"schema": "task/1"', '"tenant": {"id": 7}, "correlation_id": "order-9"'))

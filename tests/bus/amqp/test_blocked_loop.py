@@ -18,7 +18,7 @@ from tests.bus.support import Names, send, work
 from tests.services import RabbitMQ
 from tests.support.errors import raises
 
-pytestmark = [pytest.mark.system, pytest.mark.services]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.slow]
 
 TIMEOUT_S = 0.2
 

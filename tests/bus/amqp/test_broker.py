@@ -73,6 +73,7 @@ async def test_memory_alarm_blocks_only_publishing(rabbit: RabbitMQ, n: Names):
             assert arrived[-1] == b"patient"
 
 
+@pytest.mark.slow
 async def test_connection_loss_during_alarm_is_reported(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         await send(it.bus, n, b"1")
@@ -164,6 +165,7 @@ async def outlive(broker: RabbitMQ, n: Names) -> None:
         await bus.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "subscribed"])
 async def test_burst_of_acks_is_not_lost_when_the_consumer_closes(
     rabbit: RabbitMQ, n: Names, monkeypatch, is_cancelled

@@ -169,6 +169,7 @@ async def test_periodic_check_declares_nothing_while_no_host_confirms(rabbit: Ra
         assert not await cluster.admin.check(work(n))
 
 
+@pytest.mark.slow
 async def test_alarm_causes_no_logins(rabbit: RabbitMQ, n: Names):
     async with cluster_of(rabbit, n) as cluster:
         before = await cluster.connect()
@@ -196,6 +197,7 @@ async def test_slow_upload_causes_no_logins(rabbit: RabbitMQ, n: Names):
         assert cluster.logins == logins
 
 
+@pytest.mark.slow
 async def test_client_stays_if_one_queue_stalls_its_whole_connection(rabbit: RabbitMQ, n: Names):
     """Flow control stops the broker from reading the connection, so its canaries are stuck too."""
     name = f'rabbit_misc:r(<<"{VHOST}">>, queue, <<"{n("q")}">>)'

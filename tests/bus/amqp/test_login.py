@@ -60,6 +60,7 @@ def certified(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Certified]:
     anyio.run(broker.stop, 0)
 
 
+@pytest.mark.slow
 async def test_certificate_authenticates_client_without_password(certified: Certified, n: Names):
     await certified.broker.add_user("robot", configure=".*", write=".*", read=".*")
     url = certified.broker.amqp_url_for("robot", "").replace(":@", "@")

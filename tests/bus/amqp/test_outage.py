@@ -69,6 +69,7 @@ async def test_publish_to_unresponsive_host_times_out(rabbit: RabbitMQ, n: Names
         await it.left_nothing_behind()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stall", "half_open"])
 async def test_publish_on_dead_connection_times_out_without_leaking_memory(rabbit: RabbitMQ, n: Names, how: str):
     async with far(rabbit, n) as it:
@@ -93,6 +94,7 @@ async def test_publish_on_dead_connection_times_out_without_leaking_memory(rabbi
         await send(it.bus, n, b"after")
 
 
+@pytest.mark.slow
 async def test_messages_beyond_in_flight_limit_are_all_confirmed(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         async with anyio.create_task_group() as tasks:
@@ -197,6 +199,7 @@ async def test_missed_heartbeats_detect_unresponsive_broker(rabbit: RabbitMQ, n:
         await it.left_nothing_behind()
 
 
+@pytest.mark.slow
 async def test_idle_connection_stays_open(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n, heartbeat_s=1) as it:
         with anyio.move_on_after(6):
@@ -274,6 +277,7 @@ async def test_unconfirmed_first_publish_triggers_failover_but_not_twice_in_a_ro
         await bus.close()
 
 
+@pytest.mark.slow
 async def test_busy_publisher_fails_over_if_queue_leader_blocks_its_new_channel(rabbit: RabbitMQ, n: Names):
     """The broker keeps reading and replies to checkpoints, but the stall must not be mistaken for a slow upload."""
     name = f'rabbit_misc:r(<<"{VHOST}">>, queue, <<"{n("q")}">>)'
@@ -294,6 +298,7 @@ async def test_busy_publisher_fails_over_if_queue_leader_blocks_its_new_channel(
         assert await it.bus.wait_lost() == Mentions("confirm", 5)
 
 
+@pytest.mark.slow
 async def test_late_confirm_of_expendable_message_keeps_shared_connections(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         it.proxy.cut()
@@ -306,6 +311,7 @@ async def test_late_confirm_of_expendable_message_keeps_shared_connections(rabbi
         assert it.bus.is_open
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["a confirm", "a return", "a channel error"])
 async def test_no_failover_if_host_responds_to_first_message(rabbit: RabbitMQ, n: Names, answer: str):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
@@ -376,6 +382,7 @@ async def test_error_lists_every_host_when_all_are_down(rabbit: RabbitMQ):
 # -- races between opening and closing
 
 
+@pytest.mark.slow
 async def test_cancelled_open_leaks_no_connection(rabbit: RabbitMQ):
     async with far(rabbit) as it:
         it.proxy.link.round_trip_s = 0.04

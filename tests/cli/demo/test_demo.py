@@ -72,6 +72,7 @@ def test_terminal_shows_the_faults_and_ends_with_the_report():
         assert part in screen
 
 
+@pytest.mark.slow
 def test_directory_gets_one_result_per_file_and_kind(folder, tmp_path, monkeypatch):
     monkeypatch.setenv("FOGACTORS_BUS__URL", "amqp://127.0.0.1:1")  # The demo must not use a configured deployment.
     out = tmp_path / "out.jsonl"
@@ -103,6 +104,7 @@ def test_keep_leaves_the_console_and_metrics_running(folder):
         assert demo.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.slow
 def test_demo_runs_without_the_web_extra(folder, tmp_path, monkeypatch):
     (tmp_path / "uvicorn.py").write_text("raise ModuleNotFoundError('uvicorn')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
@@ -112,6 +114,7 @@ def test_demo_runs_without_the_web_extra(folder, tmp_path, monkeypatch):
     assert "console did not start" in stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["started the embedded", "killed the broker"])
 def test_ctrl_c_leaves_no_process_or_file(folder, temporary, stage):
     with running(folder) as demo:

@@ -29,6 +29,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_celery_consumer_lists_the_alternatives_and_fails(name: str, tmp_path: Path):
     if name == "events" and celery.VERSION < (5, 7):

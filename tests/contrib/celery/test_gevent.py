@@ -13,7 +13,7 @@ import pytest
 from tests.contrib.celery.test_workers import WAIT_S, Shop, deployed, until
 from tests.support.fog import Fog, Services
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.slow]
 
 PATCH = "from gevent import monkey\nmonkey.patch_all({})\n"
 APPLICATION = """

@@ -44,6 +44,7 @@ def declare(shop: Shop, queue: str, **options: Any) -> Any:
 # -- workers
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_dead_worker_does_not_reply(idle: Shop, number: int):
@@ -54,6 +55,7 @@ def test_dead_worker_does_not_reply(idle: Shop, number: int):
     assert [list(inspect(idle, method)) for method in ("ping", "active")] == [["celery@one"], ["celery@one"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["limit", "destination"])
 def test_ping_returns_as_soon_as_enough_workers_have_replied(shop: Shop, limit: str):
     options = {"limit": 1, "destination": list(inspect(shop, "ping"))}
@@ -65,6 +67,7 @@ def test_inspect_returns_when_its_destinations_have_replied(shop: Shop):
     assert list(shop.code.app.control.inspect(hostnames, timeout=86_400).active_queues()) == hostnames
 
 
+@pytest.mark.slow
 def test_workers_of_another_application_do_not_reply(shop: Shop, idle: Shop):
     assert inspect(shop, "ping")
     assert inspect(idle, "ping") is None
@@ -82,6 +85,7 @@ def test_repeated_commands_share_one_reply_queue(shop: Shop):
     assert reply_queues() < before + 10
 
 
+@pytest.mark.slow
 def test_stats_merge_the_workers_of_a_node(idle: Shop):
     idle.worker("--concurrency", "3", NODE__NAME="one")
     idle.worker("-Q", "gpu.large", NODE__NAME="one")
@@ -91,6 +95,7 @@ def test_stats_merge_the_workers_of_a_node(idle: Shop):
     assert (stats["total"], stats["pool"]["max-concurrency"]) == ({"echo": 2, "on_gpu": 1}, 5)
 
 
+@pytest.mark.slow
 def test_request_hostname_uses_the_node_name(idle: Shop):
     idle.worker(NODE__NAME="one")
     assert idle.code.hostname.delay().get(WAIT_S) == "celery@one"
@@ -139,6 +144,7 @@ def test_worker_without_free_slots_counts_as_a_consumer(idle: Shop):
     idle.touch(name)
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 def test_purge_removes_only_the_queued_tasks_of_its_queues(idle: Shop):
     fill(idle, "celery")
@@ -159,6 +165,7 @@ def test_purge_counts_each_message_of_a_repeated_id(idle: Shop):
     assert idle.code.app.control.purge() == 3
 
 
+@pytest.mark.slow
 def test_depth_and_purge_include_rate_limited_tasks(idle: Shop):
     idle.worker()
     idle.code.daily.delay().get(WAIT_S)
@@ -169,6 +176,7 @@ def test_depth_and_purge_include_rate_limited_tasks(idle: Shop):
     assert (idle.code.app.control.purge(), declare(idle, "celery").message_count) == (3, 0)
 
 
+@pytest.mark.slow
 def test_client_with_least_privilege_can_monitor_but_not_purge(idle: Shop, restricted: dict[str, Services]):
     idle.worker(services=restricted["worker"])
     idle.service.url = restricted["submitter"].amqp_url
@@ -221,6 +229,7 @@ def disconnect(shop: Shop, network: Network, was_connected: bool) -> None:
         until(lambda: not connection.connected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_connected", [False, True])
 def test_ensure_connection_fails_without_a_broker(idle: Shop, network: Network, was_connected: bool):
     disconnect(idle, network, was_connected)
@@ -228,6 +237,7 @@ def test_ensure_connection_fails_without_a_broker(idle: Shop, network: Network, 
         connection.ensure_connection(max_retries=1, interval_start=0)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*use of fork")
 def test_forked_process_does_not_trust_the_connection_of_its_parent(idle: Shop):
     with idle.code.app.connection() as connection:
@@ -238,6 +248,7 @@ def test_forked_process_does_not_trust_the_connection_of_its_parent(idle: Shop):
         assert (connection.connected, child.exitcode) == (True, 0)
 
 
+@pytest.mark.slow
 def test_inspect_fails_if_the_broker_stops_responding(idle: Shop, network: Network):
     assert inspect(idle, "ping") is None
     network.portal.call(network.proxy.stall)
@@ -246,6 +257,7 @@ def test_inspect_fails_if_the_broker_stops_responding(idle: Shop, network: Netwo
     network.portal.call(network.proxy.resume)
 
 
+@pytest.mark.slow
 def test_ensure_connection_fails_if_the_broker_is_frozen(idle: Shop, network: Network):
     idle.code.echo.delay(0)
     network.portal.call(network.proxy.stall)
@@ -254,6 +266,7 @@ def test_ensure_connection_fails_if_the_broker_is_frozen(idle: Shop, network: Ne
     network.portal.call(network.proxy.resume)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_connected", [False, True])
 @pytest.mark.parametrize("retry", [False, True])
 def test_delay_fails_when_its_retries_are_exhausted(idle: Shop, network: Network, was_connected: bool, retry: bool):
@@ -262,6 +275,7 @@ def test_delay_fails_when_its_retries_are_exhausted(idle: Shop, network: Network
         idle.code.echo.apply_async([1], retry=retry)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_connected", [False, True])
 def test_delay_retries_until_the_broker_recovers(idle: Shop, network: Network, was_connected: bool):
     disconnect(idle, network, was_connected)

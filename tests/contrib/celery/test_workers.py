@@ -137,6 +137,7 @@ def idle(services: Services, tmp_path: Path) -> Iterator[Shop]:
 # -- tasks
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 def test_task_keeps_its_name_id_and_serializer(shop: Shop):
     value = [uuid4(), datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.10"), "\udcff"]
@@ -146,6 +147,7 @@ def test_task_keeps_its_name_id_and_serializer(shop: Shop):
     assert (outcome.name, outcome.state) == ("echo", "succeeded")
 
 
+@pytest.mark.slow
 def test_task_can_be_published_in_an_event_loop(shop: Shop):
     async def view():
         return shop.code.echo.delay("async")
@@ -218,6 +220,7 @@ def test_last_task_of_a_replacement_records_the_outcome(shop: Shop):
     assert b"replacement" in bytes(shop.outcome(result.id).value)
 
 
+@pytest.mark.slow
 @pytest.mark.also_up(in_ci=True)
 def test_failure_becomes_a_dead_letter_that_can_be_replayed(shop: Shop):
     result = shop.code.until_file.delay(name := uuid4().hex)
@@ -260,6 +263,7 @@ def test_soft_time_limit_is_raised_in_the_task(shop: Shop):
     assert shop.code.clean_up.apply_async(soft_time_limit=0.2).get(WAIT_S) == "interrupted"
 
 
+@pytest.mark.slow
 def test_soft_time_limit_of_zero_is_no_limit(idle: Shop):
     idle.worker(config={"task_soft_time_limit": 0})
     assert idle.code.nap.delay(0.2).get(WAIT_S) == "rested"
@@ -326,6 +330,7 @@ def test_revoking_a_stamp_spares_another_task_with_the_same_id(shop: Shop):
     assert not shop.lines("stamped")
 
 
+@pytest.mark.slow
 def test_revoke_lets_a_running_task_finish(shop: Shop):
     result, name = shop.hold()
     result.revoke()
@@ -367,21 +372,10 @@ def test_only_a_task_with_acks_late_runs_again_after_its_worker_dies(idle: Shop)
     assert idle.outcome(early.id).state == "worker_lost"
 
 
-def test_restarts_under_load_lose_and_repeat_no_task(idle: Shop):
-    for number in range(1500):
-        idle.code.note.apply_async(["done", f"n{number}"], ignore_result=True)
-    for _ in range(3):
-        done, worker = len(idle.lines("done")), idle.worker()
-        until(lambda done=done: len(idle.lines("done")) > min(done + 20, 1499))
-        anyio.run(worker.stop)
-    idle.worker()
-    until(lambda: len(idle.lines("done")) >= 1500)
-    assert sorted(idle.lines("done")) == sorted(f"n{number}" for number in range(1500))
-
-
 # -- workers
 
 
+@pytest.mark.slow
 def test_worker_consumes_only_its_queues(idle: Shop):
     idle.worker("-Q", "gpu.large", name="gpu")
     waiting = idle.code.note.delay("default")
@@ -391,6 +385,7 @@ def test_worker_consumes_only_its_queues(idle: Shop):
     waiting.get(WAIT_S)
 
 
+@pytest.mark.slow
 def test_higher_priority_overtakes_a_backlog(idle: Shop):
     idle.worker("--concurrency", "1")
     _, name = idle.hold()
@@ -401,6 +396,7 @@ def test_higher_priority_overtakes_a_backlog(idle: Shop):
     assert idle.lines("order").index("p9") < 50
 
 
+@pytest.mark.slow
 def test_child_is_replaced_after_max_tasks_per_child(idle: Shop):
     idle.worker("--concurrency", "1", config={"worker_max_tasks_per_child": 2})
     first, second, third = (idle.code.note.delay("pids").get(WAIT_S) for _ in range(3))
@@ -435,6 +431,7 @@ def test_beat_schedule_runs_without_a_beat_process(idle: Shop):
     until(lambda: idle.lines("ticks")[:2] == ["tick", "tick"])
 
 
+@pytest.mark.slow
 def test_another_worker_publishes_entries_while_beat_worker_is_busy(idle: Shop):
     entry = {"task": "note", "schedule": 1, "args": ["ticks"], "options": {"queue": "other"}}
     idle.worker("--beat", "--concurrency", "1", config={"beat_schedule": {"every second": entry}})
@@ -445,12 +442,14 @@ def test_another_worker_publishes_entries_while_beat_worker_is_busy(idle: Shop):
     idle.touch(name)
 
 
+@pytest.mark.slow
 def test_worker_prints_the_findings_of_check(idle: Shop):
     worker = idle.worker(config={"worker_send_task_events": True, "beat_schedule": {"a": {"task": "a", "schedule": 1}}})
     assert "warning: worker_send_task_events" in worker.err
     assert "pass --beat" in worker.err
 
 
+@pytest.mark.slow
 def test_celery_beat_publishes_to_this_broker(idle: Shop):
     idle.worker()
     idle.celery("beat", beat_schedule={"tick": {"task": "note", "schedule": 1, "args": ["ticks"]}})
@@ -487,6 +486,7 @@ def test_client_does_not_find_the_instance_of_another_project(tmp_path: Path):
 # -- migrating
 
 
+@pytest.mark.slow
 def test_cut_over_and_rollback_under_load_lose_no_task(idle: Shop):
     old_url, submitted = idle.fog.services.amqp_url, list[str]()
     clients = [idle.load(broker_url=old_url)]

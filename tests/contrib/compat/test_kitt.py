@@ -105,6 +105,7 @@ def test_declared_topology_matches_guide():
     assert {each.name: each.type for each in whole.exchanges if each.name in EXCHANGES} == EXCHANGES
 
 
+@pytest.mark.slow
 def test_example_runs_in_one_process():
     lines = kitt()
     assert SAID | {LATER} <= set(lines)
@@ -112,6 +113,7 @@ def test_example_runs_in_one_process():
     see_audited(lines)
 
 
+@pytest.mark.slow
 def test_delayed_messages_are_delivered():
     lines = kitt(**SOON)
     assert SAID | {AGAIN} <= set(lines)
@@ -141,6 +143,7 @@ async def test_fabrication_service_subscribes_to_events_before_serving_calls(mon
         await client.call(names.ESTIMATE, part)
 
 
+@pytest.mark.slow
 @pytest.mark.services
 def test_example_runs_as_separate_processes_on_rabbitmq(bare, command):
     services = bare.in_vhost(f"/kitt-{uuid4().hex[:6]}")

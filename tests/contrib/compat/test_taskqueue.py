@@ -63,6 +63,7 @@ class Gate:
 # -- from submit to result
 
 
+@pytest.mark.slow_on_servers
 async def test_worker_runs_task_and_returns_result(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as worker:
         seen = Got()
@@ -255,6 +256,7 @@ async def test_high_priority_task_overtakes_queued_low_priority_tasks(open_backe
         assert started < 60
 
 
+@pytest.mark.slow_on_servers
 async def test_low_priority_tasks_are_not_starved_by_high_priority_backlog(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
@@ -306,6 +308,7 @@ async def test_priority_levels_are_strict(open_backend: OpenBackend):
         assert order.all == [(10, 1), (10, 5), (7, 3), (4, 6), (3, 2), (3, 4), (0, 0)]
 
 
+@pytest.mark.slow_on_servers
 async def test_delayed_high_priority_tasks_do_not_block_delayed_low_priority_task(open_backend: OpenBackend):
     async with open_backend() as backend, levels_at(backend, word()) as queue:
         order = Got()
@@ -443,6 +446,7 @@ async def test_tasks_run_without_a_store_but_features_that_need_it_raise(open_ba
         gate.open.set()
 
 
+@pytest.mark.slow_on_servers
 async def test_task_queue_can_use_custom_exchange_and_predeclared_queue(open_backend: OpenBackend):
     async with open_backend() as backend:
         name, exchange = word(), f"{word()}.tasks"
@@ -495,6 +499,7 @@ async def test_non_python_task_needs_only_required_fields(open_backend: OpenBack
 # -- invalid usage
 
 
+@pytest.mark.slow_on_servers
 async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), max_body=800) as queue:
         for priority in (-1, 11, 2.5):

@@ -118,6 +118,7 @@ async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyi
 # -- workers that die
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_task_reruns_after_worker_kill_and_finishes_once(open_backend: OpenBackend):
@@ -170,6 +171,7 @@ async def test_task_that_crashes_worker_is_dead_lettered_and_others_finish(open_
 # -- the connection
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_no_submitted_task_is_lost_while_connections_break(open_backend: OpenBackend):
@@ -238,6 +240,7 @@ async def _true(condition: Callable[[], Any]) -> bool:
 # -- full queues and store outages
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.system
 async def test_full_queue_rejects_tasks_without_blocking_other_queues(open_backend: OpenBackend):
@@ -356,6 +359,7 @@ async def test_stop_waits_up_to_drain_timeout():
 # -- logging
 
 
+@pytest.mark.slow_on_servers
 @pytest.mark.asyncio
 async def test_task_retries_and_failures_are_logged_by_default(
     open_backend: OpenBackend, caplog: pytest.LogCaptureFixture

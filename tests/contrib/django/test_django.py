@@ -16,7 +16,7 @@ from tests.contrib.django.django_environments import make_environment
 from tests.support.errors import Mentions
 from tests.support.fog import Command, Services
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[3]
 PAGES = (ROOT / "docs/howto/django.md").read_text() + (ROOT / "docs/reference/django.md").read_text()

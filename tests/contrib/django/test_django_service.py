@@ -78,6 +78,7 @@ print(jobs.blocking.submit(script.outside).outcome(30).error.type)
 }
 
 
+@pytest.mark.slow
 @pytest.mark.services
 async def test_connections_and_outbox(django_python: Path, postgresql: PostgreSQL, tmp_path: Path):
     with Project(django_python, tmp_path, DJANGO_SETTINGS_MODULE="settings", **postgresql.variables()) as project:
@@ -96,6 +97,7 @@ async def test_worker_sets_up_django_and_finds_tasks(django_python: Path, target
         assert "only_on_web_servers" in up.err
 
 
+@pytest.mark.slow
 async def test_outbox_rejects_a_commit_to_an_in_memory_test_database(django_python: Path, tmp_path: Path):
     settings = """
 SECRET_KEY = "test"

@@ -20,6 +20,7 @@ SUBSCRIBED = "Sending SUBACK to fogactors-site"
 CONNECTED = "Sending CONNACK to fogactors-site"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["single/roof", "batched/roof"])
 async def test_readings_survive_kills_of_the_site(site: SensorSite, topic: str):
     total = 20_000
@@ -46,6 +47,7 @@ async def test_readings_survive_kills_of_the_site(site: SensorSite, topic: str):
     assert set(saved) == set(range(total))
 
 
+@pytest.mark.slow
 async def test_qos_0_burst_arrives_without_loss(site: SensorSite, mosquitto: Mosquitto):
     site.install(mosquitto.url)
     site.up()
@@ -55,6 +57,7 @@ async def test_qos_0_burst_arrives_without_loss(site: SensorSite, mosquitto: Mos
     assert site.saved() == Counter(range(1000))
 
 
+@pytest.mark.slow
 async def test_restart_does_not_repeat_a_retained_message(site: SensorSite, mosquitto: Mosquitto):
     await publish(mosquitto, "single/roof", 1, retain=True)
     site.install(mosquitto.url)
@@ -70,6 +73,7 @@ async def test_restart_does_not_repeat_a_retained_message(site: SensorSite, mosq
     assert count_logged(mosquitto, "Sending PUBLISH to fogactors-site") == 2
 
 
+@pytest.mark.slow
 async def test_one_worker_subscribes_and_another_takes_over(site: SensorSite, mosquitto: Mosquitto):
     site.install(mosquitto.url)
     await site.start("up", "--data", "data").line("the server is up", WAIT_S)
@@ -89,6 +93,7 @@ async def test_one_worker_subscribes_and_another_takes_over(site: SensorSite, mo
     assert count_logged(mosquitto, CONNECTED) == 2
 
 
+@pytest.mark.slow
 async def test_malformed_payload_is_listed_as_a_dead_letter(site: SensorSite, mosquitto: Mosquitto):
     site.install(mosquitto.url)
     site.up()
@@ -103,6 +108,7 @@ async def test_malformed_payload_is_listed_as_a_dead_letter(site: SensorSite, mo
     await eventually(is_listed, "the dead letter", WAIT_S)
 
 
+@pytest.mark.slow
 async def test_status_reports_a_lost_connection_until_it_recovers(site: SensorSite, mosquitto: Mosquitto):
     site.install(mosquitto.url)
     process = site.up()
@@ -146,6 +152,7 @@ MqttSource(cams, {url!r}).route("readings", save)
 """
 
 
+@pytest.mark.slow
 async def test_each_edge_site_forwards_from_its_own_broker(tmp_path, mosquitto: Mosquitto):
     async with running(Mosquitto()) as second:
         with Fleet.open(tmp_path) as fleet:

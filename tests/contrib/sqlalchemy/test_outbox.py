@@ -367,6 +367,7 @@ async def test_session_with_binds_must_bind_the_table(app: App):
     assert len(await app.rows()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_forked_process_does_not_inherit_pooled_connections(tmp_path: Path):
     program = """

@@ -50,6 +50,7 @@ async def run_client(app: Deployment, services: Services, mode: str, numbers: ra
     assert done.returncode == -signal.SIGKILL, done.stderr.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "count"),
     [
@@ -88,6 +89,7 @@ async def test_each_committed_task_has_one_outcome(app: Deployment, count: int):
     assert set((app.fog.folder / "runs").read_text().split()) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb"])
 async def test_only_the_application_uses_serializable_transactions(app: Deployment, dialect: str):
@@ -162,6 +164,7 @@ async def test_offloadable_task_cannot_use_an_outbox(app: Deployment):
                 await (await task.submit()).result(WAIT_S)
 
 
+@pytest.mark.slow
 async def test_worker_with_a_process_per_core_reports_a_stalled_outbox(app: Deployment):
     async def is_reported() -> bool:
         return f"outbox of service {app.name} is not draining" in (await app.fog.run("status", "--json")).out

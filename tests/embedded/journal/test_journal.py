@@ -69,6 +69,7 @@ async def test_restart_preserves_message_order_and_properties(tmp_path):
         assert {(each.type, each.correlation_id, each.redelivered) for each in found} == {("t", "c", False)}
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_long_queue_keeps_order_and_priorities_across_restarts(tmp_path):
     def key(body: bytes) -> tuple[int, int]:

@@ -127,6 +127,7 @@ class SlowDisk(Keyspace):
         return super().submit(commands, partial(loop.call_at, self._idle_at, respond), durable=False)
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_queued_requests_do_not_time_out_while_replies_arrive():
     async with serving(SlowDisk(delay_s=0.05)) as (_, port), client(port) as store:

@@ -22,7 +22,7 @@ from tests.support.deployment import Deployment
 from tests.support.fog import Command, Fog, Services
 from tests.support.proxy import TcpProxy
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 ACCOUNTS = [f"account-{number}" for number in range(100)]
 CLIENTS = 50
@@ -253,13 +253,11 @@ async def test_balances_and_order_survive_crashes_and_failovers(fog, monkeypatch
         assert await bank.run(faults, transfers) == CORRECT
 
 
-@pytest.mark.slow
 async def test_balances_and_order_survive_kills_and_freezes(fog, monkeypatch):
     async with open_bank(fog, monkeypatch, has_sentinel=False) as bank:
         assert await bank.run([bank.freeze, bank.kill, bank.freeze, bank.kill], 30_000) == CORRECT
 
 
-@pytest.mark.slow
 @pytest.mark.also_up
 async def test_balances_and_order_survive_partitions_and_lost_replies(fog, monkeypatch):
     async with open_bank(fog, monkeypatch, has_sentinel=False) as bank:
@@ -267,7 +265,6 @@ async def test_balances_and_order_survive_partitions_and_lost_replies(fog, monke
         assert await bank.run(faults, 20_000) == CORRECT
 
 
-@pytest.mark.slow
 async def test_audit_finds_wrong_balances_without_fencing(fog, monkeypatch):
     monkeypatch.setenv("BANK_DISABLES_FENCING", "1")
     monkeypatch.setattr(

@@ -44,6 +44,7 @@ async def start_polling() -> None:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["worker", "run"])
 async def test_process_runs_actors_and_exits_when_drained(fog, command):
     name = f"app_{uuid4().hex[:8]}"

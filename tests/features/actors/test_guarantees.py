@@ -59,6 +59,7 @@ def old_version(service: Service) -> Service:
     return old
 
 
+@pytest.mark.slow
 async def test_turns_of_one_key_never_overlap(open_system, shop):
     @shop.actor
     class Counter(Durable):
@@ -76,6 +77,7 @@ async def test_turns_of_one_key_never_overlap(open_system, shop):
         assert totals == list(range(1, 251))
 
 
+@pytest.mark.slow
 async def test_messages_from_an_actor_keep_their_order(open_system, shop):
     Log = define_log(shop)
 
@@ -104,6 +106,7 @@ async def test_lost_connections_neither_lose_nor_repeat_messages(open_system, sh
         assert await Log.ref("a").ask(Log.read) == list(range(60))
 
 
+@pytest.mark.slow
 async def test_effects_of_a_turn_commit_together_or_not_at_all(open_system, shop):
     Log, seen = define_log(shop), []
 
@@ -372,6 +375,7 @@ async def test_undecodable_state_is_kept(open_system, shop):
             assert await Log.ref("a").ask(Log.read) == [1, 2]
 
 
+@pytest.mark.slow
 async def test_unknown_method_waits_and_then_becomes_a_dead_letter(open_system, shop):
     Log, old = define_log(shop), old_version(shop)
     async with open_system() as system:
@@ -385,6 +389,7 @@ async def test_unknown_method_waits_and_then_becomes_a_dead_letter(open_system, 
         assert dead.error.message == "no worker accepted it for 1 s; actor Log has no method 'add' on this worker"
 
 
+@pytest.mark.slow
 async def test_handoffs_do_not_shorten_the_wait_for_a_method(open_system, shop):
     Log = define_log(shop)
     async with open_system() as system:
@@ -397,6 +402,7 @@ async def test_handoffs_do_not_shorten_the_wait_for_a_method(open_system, shop):
         assert time.monotonic() - started > 1.9
 
 
+@pytest.mark.slow
 async def test_full_mailbox_rejects_programs_but_not_actors(open_system, shop):
     Log = define_log(shop, on="absent")
 
@@ -443,6 +449,7 @@ async def test_actors_continue_without_the_broker_and_their_events_wait(open_sys
         assert seen == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_tell_works_without_the_store_and_keeps_its_order(open_system, shop):
     Log = define_log(shop)
     async with open_system() as system, system.worker(shop):
@@ -475,6 +482,7 @@ async def test_tell_fails_without_broker_and_store_and_can_be_repeated(open_syst
         assert await Log.ref("a").ask(Log.read) == [1, 2]
 
 
+@pytest.mark.slow
 async def test_running_turn_survives_a_store_outage(open_system, shop):
     runs, resume = [], asyncio.Event()
 
@@ -496,6 +504,7 @@ async def test_running_turn_survives_a_store_outage(open_system, shop):
         assert await asked == 1
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_reconnects_during_a_store_outage_lose_no_message(open_system, shop):
     Log = define_log(shop)
@@ -517,6 +526,7 @@ async def test_reconnects_during_a_store_outage_lose_no_message(open_system, sho
         assert await Log.ref("a").options(timeout=30).ask(Log.read) == [1]
 
 
+@pytest.mark.slow
 async def test_stopping_worker_commits_running_turns_and_releases_the_rest(open_system, shop):
     runs = []
 
@@ -570,6 +580,7 @@ async def test_turn_can_tell_an_actor_of_another_service(open_system, shop):
         assert await Log.ref("a").ask(Log.read) == [1]
 
 
+@pytest.mark.slow
 async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, monkeypatch):
     monkeypatch.setattr("fogactors.features.actors.host.REPEAT_S", 0)  # Log every pause.
     Log, old = define_log(shop), old_version(shop)
@@ -584,6 +595,7 @@ async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, mo
         assert len(system.recorder.of(ActorBlocked)) == 1
 
 
+@pytest.mark.slow
 async def test_first_tell_to_another_service_waits_for_the_broker(open_system, shop):
     other = Service(f"{shop.name}-other")
     Log = define_log(other)
@@ -654,6 +666,7 @@ async def test_reconnected_service_does_not_overtake_its_queued_messages(open_sy
                 assert await Log.ref("a").ask(Log.read) == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_tick_after_a_failed_one_waits_for_a_compatible_worker(open_system, shop):
     old = old_version(shop)
 

@@ -122,6 +122,7 @@ async def test_operator_sends_to_and_deletes_a_class_that_no_longer_exists(up):
     assert (await up.run("actor", "list")).err == Mentions("no actors found")
 
 
+@pytest.mark.slow
 @pytest.mark.services
 async def test_actors_survive_backup_and_migration(up, fog, services):
     await up.start("carts:shop", "--data", "data")

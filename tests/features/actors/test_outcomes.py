@@ -271,6 +271,7 @@ async def test_turn_can_start_a_flow_without_waiting_for_it(shop, app):
         assert await shop.flow(await Starter.ref("k").ask(Starter.start)).result(timeout=5) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_outcome_outlives_the_result_ttl_while_no_worker_runs_the_actor(open_system, shop, app):
     tasks = Service(shop.name)

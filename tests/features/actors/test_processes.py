@@ -51,6 +51,7 @@ def with_pid(workers: list[Command], pid: int) -> Command:
     return next(worker for worker in workers if pid in worker.pids)
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 async def test_another_worker_takes_over_when_the_lease_expires(app: Deployment, fault: signal.Signals):
@@ -91,6 +92,7 @@ async def test_stopping_worker_hands_over_its_backlog_without_repeating_turns(ap
     assert len(app.recorded("busy")) == len(lines) + 1
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_message_that_kills_its_worker_becomes_a_dead_letter(app: Deployment):
     log, keys = app.code.Log, [f"neighbor-{number}" for number in range(10)]
@@ -135,6 +137,7 @@ async def test_process_task_can_wait_for_a_query(app: Deployment):
         assert await waiting.result(timeout=60) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_turn_that_blocks_the_event_loop_keeps_its_lease(app: Deployment):
     log = app.code.Log
@@ -145,6 +148,7 @@ async def test_turn_that_blocks_the_event_loop_keeps_its_lease(app: Deployment):
     assert len(app.recorded("blocked")) == 1
 
 
+@pytest.mark.slow
 async def test_killing_up_keeps_states_mailboxes_and_timers(tmp_path, monkeypatch):
     fog = Fog(Services("", ""), tmp_path)
     monkeypatch.setattr(Deployment, "connect_to", lambda *_: None)  # The client finds the instance by itself.
@@ -218,6 +222,7 @@ def restricted(services: Services) -> Iterator[dict[str, Services]]:
         anyio.run(store.stop, 0)
 
 
+@pytest.mark.slow
 async def test_service_without_tasks_runs_with_least_privilege(fog, monkeypatch, restricted: dict[str, Services]):
     app, submitter = Deployment(fog, Path(__file__).with_name("bank_app.py"), monkeypatch), restricted["submitter"]
     [worker], account = await app.workers(1, services=restricted["worker"]), app.code.Account

@@ -246,6 +246,7 @@ async def wait_past(system, due: datetime) -> None:
     await eventually(lambda: system.store.clock.now() > due + timedelta(seconds=0.2))
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_timer_keeps_its_place_while_no_worker_runs(open_system, shop):
     Log, functions = define_log(shop)

@@ -92,6 +92,7 @@ async def queued(services: Services, queue: str = "tasks.normal") -> list[str]:
     return [decode(delivery.body, TaskMessage).id for delivery in got]
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 @pytest.mark.asyncio
 async def test_dead_letter_can_be_listed_shown_edited_and_successfully_replayed(fog):
@@ -147,6 +148,7 @@ async def test_dead_letter_can_be_listed_shown_edited_and_successfully_replayed(
     assert [event["what"] for event in past] == ["parked", "edited", "replayed"]
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 @pytest.mark.asyncio
 async def test_replayed_task_that_fails_again_keeps_its_id(fog):
@@ -165,6 +167,7 @@ async def test_replayed_task_that_fails_again_keeps_its_id(fog):
     assert [each["id"] for each in await listed(fog, "--state", "all")] == [row["id"]]
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_replay_returns_events_and_tasks_to_original_queues(fog):
     await fog.role("dlq-reaper")
@@ -215,6 +218,7 @@ async def listed_count(fog: Fog, count: int) -> bool:
     return len(await listed(fog)) == count
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_interrupted_replay_resumes_without_duplicates(fog):
     reaper = await fog.role("dlq-reaper")
@@ -242,6 +246,7 @@ async def test_interrupted_replay_resumes_without_duplicates(fog):
     assert sorted(before + await queued(fog.services)) == ids
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_inspection_does_not_consume_messages_or_change_delivery_counts(fog):
     reaper = await fog.role("dlq-reaper")

@@ -16,7 +16,7 @@ from tests.support.errors import Mentions
 from tests.support.fog import Fog, connected, open_store, parked, submitting
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 MIB = 1024 * 1024
 

@@ -90,6 +90,7 @@ async def test_results_reach_next_step_without_reaper(flow, result):
         assert await run(flow) == result
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_results_keep_member_order_across_pages():
     numbers = range(2 * PAGE + 1)
@@ -345,6 +346,7 @@ async def test_reaper_stops_without_waiting_for_unconfirmed_step():
 # -- submitting
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_flow_larger_than_its_queue_waits_in_store():
     timings = Timings(flow_lease_s=600)  # A full window admits one more step after each lease, as a probe.
@@ -376,6 +378,7 @@ def breaking():
     raise OSError("no more rows")
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.real_time
 @pytest.mark.parametrize("is_blocking", [False, True])
@@ -389,6 +392,7 @@ async def test_generator_error_propagates_and_fails_flow(is_blocking):
             await shop.flow(key.removeprefix("fog:flow:")).result(30)
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 async def test_flow_fails_when_submitter_stops_midway():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):

@@ -238,6 +238,7 @@ def label_of(task: TaskMessage) -> int:
     return msgspec.json.decode(task.args)["label"]
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_random_flows_finish_with_the_expected_result(store):
     for seed in range(SEEDS):

@@ -7,26 +7,19 @@ from pathlib import Path
 import pytest
 
 from fogactors import FlowHandle, chain, gather
-from fogactors.errors import TaskFailed
 from tests.embedded.test_up_killed import begin, kill
 from tests.features.flows.shop import (
-    fail,
     fan_out_in_process,
-    poison,
     read_total,
-    report,
     shop,
     slowly,
-    times,
-    total,
     write_error,
     write_total,
 )
-from tests.support.errors import raises
 from tests.support.fog import Fog
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 WORKER = ("worker", "tests.features.flows.shop:shop")
 MEMBERS = 2500
@@ -51,18 +44,6 @@ async def wait_progress(handle: FlowHandle[int], share: float) -> None:
         return status.is_finished or status.progress >= share
 
     await eventually(is_reached, f"{share:.0%} of the steps", timeout=60)
-
-
-@pytest.mark.also_up
-async def test_errors_propagate_and_poison_step_fails_its_flow(fog: Fog):
-    await fog.start(*WORKER).line(" is up ")
-    async with shop:
-        members = [gather([times, times], into=total), fail.options(retry=0)]
-        nested = await chain(times.call(1), gather(members, into=report, errors="return")).submit()
-        poisoned = await gather([times.call(1), poison], into=total).submit()
-        assert await nested.result(60) == ["8", "ValueError"]
-        with raises(TaskFailed, type="WorkerLost"):
-            await poisoned.result(60)
 
 
 @pytest.mark.also_up

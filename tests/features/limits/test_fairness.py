@@ -151,6 +151,7 @@ async def test_replaced_task_releases_its_file_while_the_worker_is_full():
         await handles[-1].result(timeout=30)
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 async def test_keys_that_wait_an_hour_cause_little_store_traffic(monkeypatch):
     shop = Shop(rate="1/d", per="order.customer")

@@ -104,6 +104,7 @@ async def test_executors_share_and_saturate_rate():
     assert starts[-1] - starts[0] == pytest.approx(80 / 50, abs=0.3)  # the first tasks start in a short burst
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.real_time
 async def test_short_tasks_start_in_order_without_delay_or_polling():
@@ -114,6 +115,7 @@ async def test_short_tasks_start_in_order_without_delay_or_polling():
     assert shop.started == list(range(200))
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
     shop = Shop(at_once=1, per="order.customer")

@@ -85,6 +85,7 @@ class Limited:
         return list(zip((at for at, _ in changes), accumulate(by for _, by in changes), strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [6, pytest.param(60, marks=pytest.mark.slow)])
 async def test_concurrency_limit_holds_while_workers_are_killed(fog: Fog, seconds: int):
     print("seed", seed := random.randrange(2**32))
@@ -113,6 +114,7 @@ async def test_concurrency_limit_holds_while_workers_are_killed(fog: Fog, second
         assert gap_s < LEASE_S + 2  # the next task may have been requeued to isolate a suspect
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [2, pytest.param(10, marks=pytest.mark.slow)])
 async def test_workers_share_rate_limit(fog: Fog, seconds: int):
     app = Limited(fog, "rate='50/s'")
@@ -184,6 +186,7 @@ async def test_queues_shows_the_largest_keys_and_purge_removes_them_with_their_b
         assert (await bus.inspect(backup_queue(service.name))).ready == 0
 
 
+@pytest.mark.slow
 async def test_unique_submits_create_one_task_until_it_is_cancelled(fog: Fog):
     code = Limited(fog, "unique='args'").code
     async with code.service as service:

@@ -202,6 +202,7 @@ async def test_one_at_once_keeps_the_order_across_queues(store, first, harness):
     assert await first.claim() == ["b"]
 
 
+@pytest.mark.slow_on_servers
 @pytest.mark.parametrize("end", ["cancel", "expire"])
 async def test_dead_task_without_a_worker_does_not_block_its_key(first, harness, end):
     await first.add(entry("a", queue=HEAVY, expires_s=0.0 if end == "expire" else None), entry("b"))

@@ -60,6 +60,7 @@ async def letters(bus: EventBus, count: int, of: str) -> list[DeadLetter]:
 # -- handlers that fail
 
 
+@pytest.mark.slow_on_servers
 @pytest.mark.asyncio
 async def test_failing_event_is_retried_then_dead_lettered_without_blocking_others(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
@@ -278,6 +279,7 @@ async def test_rejected_retry_is_republished_without_calling_handler():
 # -- the connection
 
 
+@pytest.mark.slow_on_servers
 @pytest.mark.asyncio
 async def test_no_confirmed_event_is_lost_while_connections_break(open_backend: OpenBackend):
     async with (
@@ -320,6 +322,7 @@ async def test_publish_without_broker_times_out_and_can_be_retried(open_backend:
         await got.wait(1)
 
 
+@pytest.mark.slow_on_servers
 @pytest.mark.asyncio
 async def test_event_that_crashes_process_is_dead_lettered_and_others_are_handled(open_backend: OpenBackend):
     """Simulate a process crash by dropping the connection and replacing the event bus."""

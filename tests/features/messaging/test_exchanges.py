@@ -21,6 +21,7 @@ async def declare(backend: Backend, topology: Topology) -> None:
         await session.bus.declare(topology)
 
 
+@pytest.mark.slow_on_servers
 async def test_declared_queue_is_consumed_by_name(open_backend: OpenBackend):
     own = word()
     events, queue = f"{own}.events", f"{own}.audit"

@@ -33,6 +33,7 @@ async def test_retry_starts_when_its_delay_ends(delay_s: float):
     assert starts[1] - starts[0] == pytest.approx(delay_s + 0.05, abs=0.0501)
 
 
+@pytest.mark.slow_on_servers
 async def test_retries_of_a_policy_never_start_early(open_backend: OpenBackend):
     starts: list[float] = []
 

@@ -113,6 +113,7 @@ async def answers_again(client: RPCClient, server: RPCServer) -> None:
 # -- return values
 
 
+@pytest.mark.slow_on_servers
 @pytest.mark.real_time
 async def test_reply_is_converted_to_requested_type(open_backend: OpenBackend):
     async def add(a: int, b: int = 10) -> int:

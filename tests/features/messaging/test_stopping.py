@@ -54,6 +54,7 @@ class Hangs:
 # -- lost connections
 
 
+@pytest.mark.slow_on_servers
 async def test_subscription_ended_during_outage_is_not_restored(open_backend: OpenBackend):
     async with open_backend() as backend, EventBus(backend.url, source="shop", events=Events()) as bus:
         s, hangs, recorder = word(), Hangs(), EventRecorder(bus.session.events)
@@ -76,6 +77,7 @@ async def test_subscription_ended_during_outage_is_not_restored(open_backend: Op
         await again.wait(2)
 
 
+@pytest.mark.slow_on_servers
 async def test_worker_stops_while_connection_is_lost(open_backend: OpenBackend):
     async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store, events=Events()) as queue:
         got, may_finish, recorder = Got(), anyio.Event(), EventRecorder(queue.session.events)

@@ -62,6 +62,7 @@ async def start_worker(fog: Fog, name: str) -> Command:
     return worker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schedules", "seconds"), [(10, 10), pytest.param(10, 100, marks=pytest.mark.slow)])
 async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog: Fog, skewed, schedules, seconds):
     seed = random.randrange(10**6)
@@ -102,6 +103,7 @@ async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog
     assert all(pids and set(pids[:-1]) <= killed for pids in repeated.values()), repeated
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_policy_for_missed_runs_applies_after_a_week_without_workers(fog: Fog):
     hour = (datetime.now(UTC).hour + 12) % 24  # far from now, so that no run is due during the test

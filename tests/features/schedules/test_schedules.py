@@ -238,6 +238,7 @@ async def test_run_that_expired_unseen_is_not_replaced():
         assert (submitted(fog), fog.recorder.of(RunReplaced)) == (["01:00", "02:00"], [])
 
 
+@pytest.mark.slow
 @pytest.mark.system
 async def test_run_without_result_does_not_block_schedule_forever():
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
@@ -245,6 +246,7 @@ async def test_run_without_result_does_not_block_schedule_forever():
         assert (submitted(fog), len(fog.recorder.of(RunLost))) == (["01:00", "03:00"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize(("queue", "runs"), [("tasks.normal", 1), ("tasks.low_priority", 2)])
 async def test_run_in_paused_queue_is_not_presumed_lost(queue, runs):
@@ -285,6 +287,7 @@ async def test_draining_worker_records_last_run_but_starts_no_new_runs():
 # -- failures
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_crash_at_any_point_neither_loses_nor_repeats_scheduled_run(when):
@@ -358,6 +361,7 @@ async def test_unpublishable_run_is_reported_then_submitted_after_schedule_is_fi
         assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 async def test_workers_restore_schedules_after_store_data_loss():
     async with Shop().testing() as fog:
@@ -439,6 +443,7 @@ async def test_rollback_restores_old_definition():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 async def test_removed_schedule_stops_when_last_old_worker_exits():
     shop = Shop(overlap="allow")

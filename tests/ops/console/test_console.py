@@ -355,6 +355,7 @@ async def test_sentinel_event_appears_on_cluster_page(up, operator):
     await operator.sees("/cluster", "rabbit@a: node down began, seen by rabbit@b")
 
 
+@pytest.mark.slow
 async def test_task_history_survives_sigkill_and_restart(tmp_path):
     own = Up(tmp_path)
     try:

@@ -163,6 +163,7 @@ async def overflow_the_cache():
     assert await states(index, q="5999") == {"5999": "succeeded"}
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_index_works_without_a_writable_file():
     program = (

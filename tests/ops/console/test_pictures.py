@@ -74,6 +74,7 @@ async def save(picture, name: str) -> None:
         await picture.screenshot(path=Path(PICTURES) / f"{name}.png", caret="initial")
 
 
+@pytest.mark.slow
 async def test_killed_worker_appears_in_both_pictures(tmp_path):
     async with (
         center(tmp_path) as (fog, store, page),
@@ -133,6 +134,7 @@ async def test_site_reports_are_linked_and_escaped(tmp_path):
         assert "\u202e" not in await page.content()
 
 
+@pytest.mark.slow
 async def test_open_page_asks_for_login_after_session_ends(tmp_path):
     async with center(tmp_path) as (_, _, page):
         await click(page, "Timeline")

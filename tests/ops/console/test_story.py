@@ -27,7 +27,7 @@ from tests.support.page import free_port
 from tests.support.polling import eventually
 from tests.wire.test_access_servers import TIERS, Walled
 
-pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 PICTURES = os.environ.get("FOG_SCREENSHOTS")
 TRAFFIC_S = 200 if PICTURES else 0

@@ -34,7 +34,7 @@ def is_measured(code: CodeType) -> bool:
 
 def watch(path: str) -> mmap.mmap:
     """Start marking in the given file."""
-    with open(path, "r+b") as file:
+    with open(path, "r+b") as file:  # noqa: PTH123 - importing pathlib would slow every process
         marks = mmap.mmap(file.fileno(), SLOTS, trackfd=False)
     monitoring = sys.monitoring
     tool, events = monitoring.COVERAGE_ID, monitoring.events

@@ -29,6 +29,7 @@ def test_healthy_cluster_recovers_from_any_single_fault(pauses):
     assert (found.violations, found.stuck, found.people) == ({}, [], {})
 
 
+@pytest.mark.slow
 @PAUSES
 def test_cluster_forms_despite_single_fault_without_volume_loss(pauses):
     found = explore(State(declared=True), SURVIVED, 1, pauses=pauses)
@@ -53,6 +54,7 @@ def test_cluster_recovers_or_alerts_operator_if_volume_is_lost_during_formation(
     assert (found.violations, found.stuck) == ({}, [])
 
 
+@pytest.mark.slow
 @PAUSES
 def test_rebuild_never_discards_a_needed_copy_during_formation(pauses):
     """While a cluster forms, its queue may have only one or two replicas."""
@@ -61,6 +63,7 @@ def test_rebuild_never_discards_a_needed_copy_during_formation(pauses):
     assert (found.violations, found.stuck) == ({}, [])
 
 
+@pytest.mark.slow
 @PAUSES
 def test_rebuild_never_discards_a_needed_copy_if_two_nodes_are_damaged(pauses):
     found = explore(healthy(), ("damage",), 2, pauses=pauses)

@@ -31,7 +31,7 @@ from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.support.fog import Command, Fog, Services, connected, open_store, submitting
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio, pytest.mark.slow]
 
 KILLS = 25
 AHEAD = 2
@@ -128,7 +128,6 @@ async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
         looks += 1
 
 
-@pytest.mark.slow
 async def test_dead_letter_is_not_lost_when_the_reaper_is_killed_25_times(fog):
     """Reapers are killed first before the stream write and then after it, where each one leaves a duplicate."""
     id_ = f"lost-{uuid4().hex}"

@@ -10,7 +10,7 @@ from tests.support.polling import eventually
 
 __all__ = ["up"]  # fixtures
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 
 async def test_sink_exposes_task_metrics(fog):

@@ -89,6 +89,7 @@ class Bombs:
         return armed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [3, pytest.param(100, marks=pytest.mark.slow)])
 def test_repeated_child_crashes_do_not_affect_broker(times):
     with Brokers.open("4.3") as brokers:

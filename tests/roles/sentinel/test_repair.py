@@ -25,7 +25,7 @@ from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.alone]
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.alone, pytest.mark.slow]
 
 RECOVERY = "whole, s"
 REPAIR_S = 300.0
@@ -131,7 +131,6 @@ async def test_node_with_damaged_log_is_rebuilt(brokers):
     assert b"sixteen bad byte" in (node.data / ARCHIVE / log.relative_to(node.data)).read_bytes()
 
 
-@pytest.mark.slow
 async def test_deleted_queue_replica_is_restored(brokers):
     node = brokers.nodes[2]
     async with under_load(brokers, "queue replica deleted") as load:
@@ -142,7 +141,6 @@ async def test_deleted_queue_replica_is_restored(brokers):
     assert ("add", QUEUE, node.name) in repairs(brokers)
 
 
-@pytest.mark.slow
 async def test_stopped_replicas_are_restarted_and_lost_ones_are_replaced(brokers):
     _, stopped, lost = brokers.nodes
     before = len(repairs(brokers))
@@ -158,7 +156,6 @@ async def test_stopped_replicas_are_restarted_and_lost_ones_are_replaced(brokers
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "server"), [("the stream coordinator", COORDINATOR), (QUEUE, QUEUE_REPLICA)])
 async def test_recover_command_restores_a_lost_majority_of_replicas(brokers, name, server):
     survivor, *others = brokers.nodes
@@ -177,7 +174,6 @@ async def test_recover_command_restores_a_lost_majority_of_replicas(brokers, nam
         await wait_dead_letter(load)
 
 
-@pytest.mark.slow
 async def test_damaged_node_is_not_rebuilt_until_its_peers_are_healthy(brokers):
     _, node, peer = brokers.nodes
     marks = brokers.marks()
@@ -199,7 +195,6 @@ async def test_damaged_node_is_not_rebuilt_until_its_peers_are_healthy(brokers):
         load.measure("whole after the other was started, s")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("started", ["4.3"], indirect=True)  # RabbitMQ 4.0 uses Mnesia instead of Khepri.
 async def test_node_without_its_metadata_does_not_form_a_second_cluster(brokers):
     node, *peers = brokers.nodes
@@ -251,7 +246,6 @@ def full_disk(node: Node) -> Iterator[None]:
         filler.unlink()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fault", "cause"),
     [("bad configuration", bad_configuration, "configuration"), ("disk full", full_disk, "space")],
@@ -274,7 +268,6 @@ async def test_node_that_cannot_boot_for_another_reason_keeps_its_data(brokers, 
     assert brokers.plans(marks) == {"Start"}
 
 
-@pytest.mark.slow
 async def test_serving_node_is_not_killed_when_its_status_checks_time_out(brokers):
     """On a starved host, the tools time out while the broker still serves. Here, they are delayed instead."""
     node = brokers.nodes[2]

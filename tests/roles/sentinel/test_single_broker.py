@@ -12,7 +12,7 @@ from tests.roles.sentinel.brokers import FORMED_S, Brokers
 from tests.services.releases import version_here
 from tests.support.polling import eventually
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.slow]
 ROOT = Path(__file__).parents[3]
 
 

@@ -92,6 +92,7 @@ async def test_unresponsive_broker_is_marked_not_ready_but_is_left_running(tmp_p
             assert here.sentinel.server.starts == 1
 
 
+@pytest.mark.slow
 async def test_local_node_stays_ready_when_a_peer_is_unresponsive(tmp_path):
     """A status call queries every running node, so one hung node blocks the call on all nodes."""
     async with stage(
@@ -283,6 +284,7 @@ async def test_booting_peer_is_not_queried(tmp_path, amqp_port):
         assert [call for call in await wait_for_polls(here) if C in call] == []
 
 
+@pytest.mark.slow
 async def test_new_master_imports_definitions_after_missing_node_returns(tmp_path, amqp_port):
     async with with_booting_peer(tmp_path, amqp_port) as (here, recorder):
         await wait_for_polls(here)

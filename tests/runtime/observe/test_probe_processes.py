@@ -29,6 +29,7 @@ async def test_role_waiting_for_broker_is_live_but_not_ready(fog):
     assert (await role.stop()).code == 0
 
 
+@pytest.mark.slow
 async def test_readiness_check_reports_unavailable_broker_or_store(fog):
     port, lonely = str(free_port()), str(free_port())
     role = fog.start("run", "dlq-reaper", PROBE__PORT=port)

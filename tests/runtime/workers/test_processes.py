@@ -216,11 +216,13 @@ def have_exited(processes: list[psutil.Process]) -> bool:
     return False
 
 
+@pytest.mark.slow
 async def test_worker_on_a_metered_link_defaults_to_one_process(app: App):
     worker = await app.worker(NODE__LINK="metered")
     assert "fogactors: worker processes: 1 (the default on a metered link)" in worker.err
 
 
+@pytest.mark.slow
 async def test_concurrency_holds_for_all_processes_together(app: App):
     worker = await app.worker("--processes", "2", "--concurrency", "3")
     assert "fogactors: worker processes: 2 (as configured)" in worker.err
@@ -228,6 +230,7 @@ async def test_concurrency_holds_for_all_processes_together(app: App):
     assert (len({run[0] for run in runs}), peak(runs, [1] * 24)) == (2, 3)
 
 
+@pytest.mark.slow
 async def test_worker_runs_on_python_without_memfd_create(app: App):
     (app.fog.folder / "sitecustomize.py").write_text("import os\nvars(os).pop('memfd_create', None)")
     worker = app.fog.start("worker", "app:app", "--processes", "1", via=("env", f"PYTHONPATH={app.fog.folder}"))
@@ -235,12 +238,14 @@ async def test_worker_runs_on_python_without_memfd_create(app: App):
     assert len(await app.pids(1)) == 1
 
 
+@pytest.mark.slow
 async def test_task_as_large_as_the_machine_runs_alone(app: App):
     await app.worker("--processes", "2", "--cpu", "2")
     handles = [*await app.naps(8, 0.2, cpu=0.5), *await app.naps(2, 0.2, cpu=2.0), *await app.naps(8, 0.2, cpu=0.5)]
     assert peak(await app.client.results(handles, WAIT_S), [0.5] * 8 + [2] * 2 + [0.5] * 8) == 2
 
 
+@pytest.mark.slow
 async def test_processes_pool_free_capacity_for_a_large_task(app: App):
     await app.worker("--processes", "2", "--cpu", "2")
     await app.pids(2)
@@ -250,6 +255,7 @@ async def test_processes_pool_free_capacity_for_a_large_task(app: App):
     assert len(await app.client.results(await app.naps(3, 0, cpu=1.0), WAIT_S)) == 3
 
 
+@pytest.mark.slow
 async def test_processes_appear_as_one_worker_on_one_node(app: App):
     await app.worker("--processes", "2", "--cpu", "2", NODE__NAME=app.client.name)
     await app.pids(2)
@@ -258,6 +264,7 @@ async def test_processes_appear_as_one_worker_on_one_node(app: App):
     assert [row[-1] for row in rows if row[0] == app.client.name] == ["2"]
 
 
+@pytest.mark.slow
 async def test_background_job_runs_once_per_node(app: App):
     (app.fog.folder / "with-job").touch()
     worker = await app.worker("--processes", "2")
@@ -266,18 +273,21 @@ async def test_background_job_runs_once_per_node(app: App):
     assert len(app.marks("job")) == 1
 
 
+@pytest.mark.slow
 async def test_service_with_background_job_defaults_to_one_process(app: App):
     (app.fog.folder / "with-job").touch()
     worker = await app.worker("--cpu", "4")
     assert await worker.line("worker processes") == Mentions("processes: 1", "background jobs")
 
 
+@pytest.mark.slow
 async def test_per_process_resource_is_opened_once_per_core(app: App):
     (app.fog.folder / "with-pool").touch()
     await app.worker("--cpu", "2")
     await eventually(lambda: len(app.marks("pool")) == 2, "a pool in each process", WAIT_S)
 
 
+@pytest.mark.slow
 async def test_one_exclusive_resource_keeps_the_default_of_one_process(app: App):
     (app.fog.folder / "with-pool").touch()
     (app.fog.folder / "with-camera").touch()
@@ -328,6 +338,7 @@ async def test_sighup_replaces_processes_without_interrupting_tasks(app: App):
     assert (await worker.stop()).code == 0
 
 
+@pytest.mark.slow
 async def test_sighup_keeps_the_processes_if_the_import_fails(app: App):
     worker = await app.worker("--processes", "1")
     before = await app.pids(1)
@@ -337,6 +348,7 @@ async def test_sighup_keeps_the_processes_if_the_import_fails(app: App):
     assert await app.pids(1) == before
 
 
+@pytest.mark.slow
 async def test_redelivery_does_not_restart_a_task_that_runs_in_another_process(app: App):
     address = urlsplit(url := app.fog.services.amqp_url)
     async with TcpProxy.to(address.hostname, address.port) as proxy:
@@ -353,6 +365,7 @@ async def test_redelivery_does_not_restart_a_task_that_runs_in_another_process(a
     assert len(app.marks("run*")) == len(handles)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victims", ["process", "fork server", "parent", "parent and process", "all"])
 async def test_sigkill_under_load_loses_no_task_and_leaves_no_process(app: App, victims: str):
     worker = await app.worker("--processes", "2", "--concurrency", "4")
@@ -447,6 +460,7 @@ Settings.timings = Timings(unresponsive_s=1.0, stuck_grace_s=0.0)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["frozen", pytest.param("blocked", marks=pytest.mark.slow)])
 async def test_long_time_limit_does_not_protect_an_unresponsive_process(app: App, cause: str, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(SHORT_TIMINGS)
@@ -463,6 +477,7 @@ async def test_long_time_limit_does_not_protect_an_unresponsive_process(app: App
     app.release()
 
 
+@pytest.mark.slow
 async def test_replacement_of_a_paused_process_stays_paused(app: App):
     worker = await app.worker("--processes", "1", NODE__NAME=(node := app.client.name))
     [pid] = await app.pids(1)
@@ -478,6 +493,7 @@ async def test_replacement_of_a_paused_process_stays_paused(app: App):
     assert (await handle.result(WAIT_S))[0] != pid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["in_thread", "in_child", "in_loop"])
 async def test_commands_show_a_running_task_and_keep_its_output(app: App, name: str):
     await app.fog.role("dlq-reaper")
@@ -517,6 +533,7 @@ async def test_global_generator_does_not_repeat_its_numbers_in_each_child(app: A
     assert len({await (await app.submit("draw")).result(WAIT_S) for _ in range(3)}) == 3
 
 
+@pytest.mark.slow
 async def test_following_ends_if_the_submission_is_recorded_after_the_result(app: App):
     await app.fog.role("dlq-reaper")
     task = TaskMessage(id=uuid4().hex, name="app.nap", created=utc_now())

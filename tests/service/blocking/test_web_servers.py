@@ -133,6 +133,7 @@ def site(home: Path, folder: Path, services: Services) -> Iterator[Site]:
             site.server.clean_up()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*SERVERS, *(pytest.param(name, marks=pytest.mark.slow) for name in MORE_SERVERS)])
 def test_server_serves_reloads_and_stops(site: Site, name: str):
     command = (SERVERS | MORE_SERVERS)[name]
@@ -164,6 +165,7 @@ def test_server_serves_reloads_and_stops(site: Site, name: str):
     assert not re.search("Traceback|Exception ignored|Task was destroyed", log), log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gevent", "gevent-preload"])
 def test_waiting_request_does_not_block_other_greenlets(site: Site, name: str):
     for each in ("waiting", "released"):
@@ -176,12 +178,14 @@ def test_waiting_request_does_not_block_other_greenlets(site: Site, name: str):
         waiting.result()
 
 
+@pytest.mark.slow
 def test_uwsgi_master_has_no_background_thread(site: Site):
     server = site.start(SERVERS["uwsgi-master"])
     assert site.get("/subscribe") == [Mentions("subscribe()", "--lazy-apps"), "subscribed"]
     assert psutil.Process(server.process.pid).num_threads() == 1
 
 
+@pytest.mark.slow
 def test_loop_greenlet_does_not_run_in_forked_child(site: Site):
     output = site.run(
         """
@@ -210,6 +214,7 @@ def test_loop_greenlet_does_not_run_in_forked_child(site: Site):
     assert "Traceback" not in output
 
 
+@pytest.mark.slow
 def test_event_loop_in_another_greenlet_does_not_affect_background_loop(site: Site):
     site.run(
         """
@@ -245,6 +250,7 @@ def test_event_loop_in_another_greenlet_does_not_affect_background_loop(site: Si
     )
 
 
+@pytest.mark.slow
 def test_gevent_can_patch_after_first_use(site: Site):
     output = site.run(
         """

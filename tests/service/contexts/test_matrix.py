@@ -133,6 +133,7 @@ def expected(cell: Cell, effect: Effect) -> Observation:
             return Observation(machine, reply, received=[f"{receiver}: {cell.name}"])
 
 
+@pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.parametrize(
     "cell", [cell for cell in CELLS if CELLS[cell] is not Effect.ERROR], ids=lambda cell: cell.name

@@ -69,6 +69,7 @@ def deliveries(monkeypatch) -> list[Delivery]:
     return received
 
 
+@pytest.mark.slow
 async def test_configured_consumer_timeout_overrides_broker_default(own, deliveries):
     """During an upgrade, the workers may start before `topology apply` has replaced the old policies."""
     await apply_topology(own.services, fog_topology(consumer_timeout_s=TIMEOUT_S))
@@ -79,6 +80,7 @@ async def test_configured_consumer_timeout_overrides_broker_default(own, deliver
         assert len(deliveries) == 1
 
 
+@pytest.mark.slow
 async def test_configured_consumer_timeout_applies_to_service_tasks(own):
     await apply_topology(own.services)
     got: list[Delivery] = []

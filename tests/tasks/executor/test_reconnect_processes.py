@@ -46,6 +46,7 @@ async def test_task_runs_once_even_if_connection_losses_exceed_delivery_limit(fo
         assert (await bus.inspect(DLQ)).ready == 0
 
 
+@pytest.mark.slow
 async def test_worker_survives_task_that_terminates_multiprocessing_children(fog):
     async with submitting(fog.services) as submitter:
         worker = await fog.executor()
@@ -54,6 +55,7 @@ async def test_worker_survives_task_that_terminates_multiprocessing_children(fog
         assert (await worker.stop()).code == 0
 
 
+@pytest.mark.slow
 async def test_task_returned_by_a_full_worker_starts_on_an_idle_worker(fog, tmp_path):
     queue = "tasks.high_priority"
     async with submitting(fog.services) as submitter:

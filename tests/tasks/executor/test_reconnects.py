@@ -107,6 +107,7 @@ async def test_task_that_must_register_waits_for_the_store():
         tasks.gate("a").set()
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("store_is_down", [False, True])
 @virtual
@@ -129,6 +130,7 @@ async def test_task_that_finishes_during_broker_outage_is_not_rerun_on_redeliver
         assert len(system.recorder.of(TaskFinished)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize("store_is_down", [False, True])
 @virtual
@@ -216,6 +218,7 @@ async def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
         system.broker.faults.up()
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_cancellation_during_broker_outage_survives_later_store_outage():
@@ -296,6 +299,7 @@ async def test_task_needing_a_permit_is_delayed_while_worker_cannot_reach_store(
         assert (await handle.outcome(10)).attempts == 1
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_process_task_is_killed_when_its_permit_expires_while_event_loop_is_blocked(tmp_path):

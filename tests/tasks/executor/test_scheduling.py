@@ -136,6 +136,7 @@ async def test_full_worker_requeues_republished_high_priority_task_before_rabbit
         assert unsettled(system) == 1 + is_kept
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_large_task_is_not_starved_before_rabbitmq_4_3():
@@ -164,6 +165,7 @@ async def test_task_blocked_by_stuck_thread_does_not_block_other_tasks():
 # -- order
 
 
+@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_long_tasks_start_in_order_after_short_tasks_have_raised_prefetch():

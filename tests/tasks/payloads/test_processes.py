@@ -113,14 +113,6 @@ def sha256(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-@pytest.mark.also_up(in_ci=True)
-async def test_ten_megabytes_work_with_default_settings(app):
-    await app.node()
-    async with app.service:
-        assert await (await app.code.reverse.submit(data(10))).result(60) == data(10)[::-1]
-        assert await app.code.mirror.call(data(10, 1)) == data(10, 1)[::-1]
-
-
 @pytest.mark.also_up
 async def test_child_process_sends_and_receives_payloads(app):
     await app.node()
@@ -133,6 +125,7 @@ async def test_child_process_sends_and_receives_payloads(app):
     assert frame.read_bytes() == data(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_blocking_client_reports_progress(app):
     def run() -> File:
@@ -145,6 +138,7 @@ async def test_blocking_client_reports_progress(app):
     assert [each.direction for each in reports if each.done == each.size] == ["upload", "download"]
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 @pytest.mark.parametrize("size", [200, pytest.param(2048, marks=pytest.mark.slow)])
 async def test_file_passes_through_a_chain_in_constant_memory(app, s3, size):
@@ -171,6 +165,7 @@ async def run_chain(app: App, path: Path) -> File:
     return await (await chain(app.code.flip.call(File(path)), app.code.flip).submit()).result(1000)
 
 
+@pytest.mark.slow
 async def test_gather_transfers_a_shared_value_once_per_node(app):
     await app.node("north", processes=2)
     await app.node("south", processes=2)
@@ -191,6 +186,7 @@ async def test_gather_transfers_a_shared_value_once_per_node(app):
     assert 2 * len(table) <= downloaded < 2.5 * len(table)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["s3", pytest.param("folder", marks=pytest.mark.slow)])
 async def test_kills_lose_no_payload_and_leave_none_behind(app, s3, place, tmp_path_factory):
     """Kill a submitter during its upload, a worker during its download, and the reaper during its cleanup."""
@@ -248,6 +244,7 @@ async def test_s3_payload_survives_the_loss_of_its_index(app, s3):
         assert await handle.result(60) == sha256(data(5, 77))
 
 
+@pytest.mark.slow
 async def test_wrong_credentials_give_a_clear_error(app, s3, monkeypatch):
     monkeypatch.setattr(Settings, "timings", Timings(payload_retry_s=1.0))
     app.configure(PAYLOADS__URL=s3.url(secret="incorrect"))
@@ -260,6 +257,7 @@ async def test_wrong_credentials_give_a_clear_error(app, s3, monkeypatch):
     assert "incorrect" not in str(error.value)
 
 
+@pytest.mark.slow
 async def test_worker_with_wrong_credentials_leaves_the_task_and_reports_it(app, s3):
     app.configure(PAYLOADS__URL=s3.url(app.name))
     wrong = await app.node(PAYLOADS__URL=s3.url(app.name, secret="incorrect"))
@@ -308,6 +306,7 @@ async def test_full_disk_gives_a_clear_error_and_spares_the_journal(tmp_path, mo
         fog.clean_up()
 
 
+@pytest.mark.slow
 async def test_mixed_workload_survives_a_kill_on_a_small_disk(tmp_path, monkeypatch):
     """Run more data than the disk holds through tasks of all sizes, with retries and flows."""
     if (await anyio.run_process(["unshare", "--mount", "true"], check=False)).returncode:
@@ -364,6 +363,7 @@ async def test_mixed_workload_survives_a_kill_on_a_small_disk(tmp_path, monkeypa
         shutil.rmtree(tmp_path / "client", ignore_errors=True)
 
 
+@pytest.mark.slow
 async def test_directory_of_a_killed_child_process_is_removed(app):
     await app.node()
     attempts = app.fog.folder / "worker" / "attempts"
@@ -416,6 +416,7 @@ async def test_dead_letter_with_a_file_can_be_downloaded_edited_and_replayed(app
         await eventually(has_succeeded)
 
 
+@pytest.mark.slow
 async def test_command_saves_a_list_in_a_directory_and_bytes_in_a_file(app):
     await app.node()
     await app.fog.run("submit", "split", "text=one", "-s", app.target, "--save", "words")
@@ -423,6 +424,7 @@ async def test_command_saves_a_list_in_a_directory_and_bytes_in_a_file(app):
     assert (app.fog.folder / "reversed").read_bytes() == b"eno"
 
 
+@pytest.mark.slow
 @pytest.mark.also_up
 async def test_file_of_a_dead_letter_can_be_replaced(app):
     async def has_succeeded() -> bool:
@@ -454,6 +456,7 @@ else:
     assert b"was forked after its parent" in (await anyio.run_process([sys.executable, "-c", script])).stderr
 
 
+@pytest.mark.slow
 async def test_backup_of_up_includes_its_payloads(tmp_path, monkeypatch):
     app = App(fog := Fog(Services("", ""), tmp_path), monkeypatch)
     app.configure(RUNTIME_DIR=str(tmp_path))
@@ -492,6 +495,7 @@ async def test_migrate_reports_the_payloads_that_it_leaves_behind(app):
         assert await app.service.handle(task_id).result(60) == sha256(data(3, 80))
 
 
+@pytest.mark.slow
 async def test_photos_example_shows_a_contact_sheet(tmp_path):
     script, port, album = Path(__file__).parents[3] / "examples/photos/web.py", free_port(), f"/albums/{uuid4()}"
     Image.frombytes("RGB", (2000, 1500), data(9_000_000 / MIB)).save(photo := BytesIO(), "JPEG", quality=95)

@@ -32,6 +32,7 @@ def fog(fog, monkeypatch):
 # -- 5: a task that kills its process
 
 
+@pytest.mark.slow
 async def test_repeatedly_killed_task_fails_as_worker_lost_while_others_run(fog, tmp_path):
     note = tmp_path / "note"
     await fog.role("dlq-reaper")
@@ -87,6 +88,7 @@ async def test_task_exceeding_memory_limit_is_killed_while_running(fog, tmp_path
     assert not executor.logged("ActorExited")
 
 
+@pytest.mark.slow
 async def test_heavy_tier_load_does_not_slow_light_tier(fog):
     """The heavy executor also receives light tasks, and must not hold them while it is full."""
     heavies, hold_s = 10, 1.0

@@ -228,6 +228,7 @@ async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monk
 # -- crashes
 
 
+@pytest.mark.slow
 @both_loops
 @pytest.mark.parametrize(
     ("how", "end"),
@@ -241,6 +242,7 @@ async def test_crash_reports_cause_and_process_is_replaced(how: str, end: str) -
         assert await value(pool, "pid") != before
 
 
+@pytest.mark.slow
 @both_loops
 async def test_forked_process_does_not_hide_crash() -> None:
     async with ProcessPool(1) as pool:
@@ -254,6 +256,7 @@ async def test_forked_process_cannot_reply_for_task() -> None:
         assert await value(pool, "add", a=1) == 3
 
 
+@pytest.mark.slow
 @both_loops
 async def test_process_killed_during_task_counts_as_crash(tmp_path: Path) -> None:
     note = tmp_path / "note"
@@ -268,6 +271,7 @@ async def test_process_killed_during_task_counts_as_crash(tmp_path: Path) -> Non
             await run(pool, "stay", note=note.as_posix())
 
 
+@pytest.mark.slow
 @both_loops
 @pytest.mark.parametrize("recent_s", [0.0, 3600.0], ids=["long idle", "just used"])
 async def test_process_killed_while_idle_fails_no_task(recent_s: float) -> None:
@@ -278,6 +282,7 @@ async def test_process_killed_while_idle_fails_no_task(recent_s: float) -> None:
         assert await value(pool, "pid") != before
 
 
+@pytest.mark.slow
 @both_loops
 async def test_time_limit_kills_task_and_subprocesses(tmp_path: Path) -> None:
     note = tmp_path / "note"
@@ -304,6 +309,7 @@ async def test_cancel_kills_task_and_subprocesses(tmp_path: Path) -> None:
         assert pool.pids() == ()
 
 
+@pytest.mark.slow
 async def test_sigterm_is_ignored_by_task_but_not_its_subprocesses() -> None:
     async with ProcessPool(1) as pool:
         assert await value(pool, "terminate_everything") == [-signal.SIGTERM, -signal.SIGTERM]
@@ -355,6 +361,7 @@ async def test_program_left_running_does_not_outlive_permit() -> None:
                 os.kill(unlimited, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_session", [False, True])
 async def test_children_exit_when_parent_is_killed(tmp_path: Path, own_session: bool) -> None:
     note = tmp_path / "note"
@@ -389,6 +396,7 @@ async def test_process_startup_failure_raises(
 # -- the pool
 
 
+@pytest.mark.slow
 @both_loops
 async def test_pool_never_exceeds_its_size(tmp_path: Path) -> None:
     seen: list[int] = []
@@ -574,6 +582,7 @@ def release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "release.py"
 
 
+@pytest.mark.slow
 async def test_task_may_enter_its_scratch_directory(release: Path):
     async with ProcessPool(1) as pool:
         for _ in range(2):

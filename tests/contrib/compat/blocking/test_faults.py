@@ -41,6 +41,7 @@ def facades(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
     ]
 
 
+@pytest.mark.slow
 def test_connect_waits_for_broker_until_timeout(rabbit: BlockingBackend):
     rabbit.down()
     for facade in facades(rabbit.url, 0.5):
@@ -110,6 +111,7 @@ def test_missing_queue_fails_immediately(services: Services):
 # -- while connected
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_heartbeats_continue_while_handler_blocks(rabbit: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
     """With a one-second heartbeat, the broker closes a connection that is silent for two seconds."""
@@ -211,6 +213,7 @@ CONSUMER = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_lets_handler_finish_and_leaves_remaining_events_queued(
     services: Services, programs: Programs, number: signal.Signals
@@ -230,6 +233,7 @@ def test_signal_lets_handler_finish_and_leaves_remaining_events_queued(
         assert [event.data for event in heard.wait(2)] == [1, 2]
 
 
+@pytest.mark.slow
 def test_signal_stops_program_during_outage(rabbit: BlockingBackend, programs: Programs):
     program = programs.start(CONSUMER, f"{word()}.#", RABBITMQ_URL=rabbit.url)
     program.until("ready")
@@ -239,6 +243,7 @@ def test_signal_stops_program_during_outage(rabbit: BlockingBackend, programs: P
     assert "over" in program.lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "code", "says"),
     [
@@ -265,6 +270,7 @@ def test_connection_failure_exits_with_one_line_error(
     assert says in program.said
 
 
+@pytest.mark.slow
 def test_broker_url_is_read_from_environment(services: Services, programs: Programs):
     user, _, rest = services.amqp_url.removeprefix("amqp://").rpartition("@")
     name, _, password = user.partition(":")

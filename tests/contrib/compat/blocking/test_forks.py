@@ -37,6 +37,7 @@ def run(programs: Programs, text: str) -> None:
     assert program.end() == 0, program.said
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_memory")
 def test_in_process_service_works_in_parent_and_child(programs: Programs):
     run(programs, "use_service(); in_fork(use_service); use_service()")
@@ -79,6 +80,7 @@ def test_child_does_not_inherit_lock_that_event_loop_holds(programs: Programs):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_memory")
 def test_child_connects_while_thread_in_parent_is_connecting(programs: Programs):
     run(

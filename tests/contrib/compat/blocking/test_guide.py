@@ -141,6 +141,7 @@ def stop(*programs: Program) -> None:
         assert program.end() == 0, program.said
 
 
+@pytest.mark.slow
 def test_guide_example_delivers_events_to_matching_subscribers(guide: Guide):
     audit, notify = guide.start(AUDIT), guide.start(NOTIFY)
     audit.until("ready")
@@ -157,6 +158,7 @@ def test_guide_example_delivers_events_to_matching_subscribers(guide: Guide):
     assert notify.lines == ["ready", "Print print_123 completed!"]
 
 
+@pytest.mark.slow
 def test_guide_example_queues_task_until_worker_starts(guide: Guide):
     (said,) = guide.run(SUBMIT)  # No worker is running yet, so the task stays queued.
     assert said.startswith("Task submitted: ")
@@ -165,6 +167,7 @@ def test_guide_example_queues_task_until_worker_starts(guide: Guide):
     stop(worker)
 
 
+@pytest.mark.slow
 def test_guide_example_calls_server_and_prints_reply(guide: Guide):
     server = guide.start(SERVE)
     server.until("ready")

@@ -115,6 +115,7 @@ with EventBus("memory://", source="audit-service") as bus:
 """
 
 
+@pytest.mark.slow
 def test_exit_waits_at_most_ten_seconds_for_hung_handler(programs: Programs):
     started = programs.start(DEDENTED_LONG)
     started.until("begun")
@@ -123,6 +124,7 @@ def test_exit_waits_at_most_ten_seconds_for_hung_handler(programs: Programs):
     assert "done" not in started.lines
 
 
+@pytest.mark.slow
 def test_program_without_disconnect_exits_after_handlers_finish(programs: Programs):
     started = programs.start(
         """
@@ -201,6 +203,7 @@ def test_forked_process_uses_separate_connection(programs: Programs):
     assert started.lines == ["child", "parent"]
 
 
+@pytest.mark.slow
 def test_process_forked_by_handler_can_be_stopped_by_signals(programs: Programs):
     started = programs.start(
         """
@@ -299,6 +302,7 @@ RUN = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "code", "says"),
     [

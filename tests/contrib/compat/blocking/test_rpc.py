@@ -56,6 +56,7 @@ def echo(request: Any) -> Any:
     return request
 
 
+@pytest.mark.slow_on_servers
 def test_call_returns_reply(backend: BlockingBackend):
     def add(request: dict[str, int]) -> dict[str, int]:
         return {"result": request["a"] + request["b"]}
@@ -145,6 +146,7 @@ def test_server_concurrency_setting_limits_number_of_threads(backend: BlockingBa
     assert most == 1
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_stop_finishes_running_requests_and_allows_restart(backend: BlockingBackend):
     entered, go = threading.Event(), threading.Event()

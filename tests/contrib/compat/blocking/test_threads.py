@@ -76,6 +76,7 @@ def call(client: RPCClient, server: RPCServer, request: Any, timeout: float = 20
 # -- calls
 
 
+@pytest.mark.slow
 def test_thread_that_outlives_caller_still_occupies_its_slot(
     backend: BlockingBackend, caplog: pytest.LogCaptureFixture
 ):
@@ -151,6 +152,7 @@ def test_stop_requeues_requests_waiting_for_thread(backend: BlockingBackend):
 # -- events
 
 
+@pytest.mark.slow
 def test_thread_that_exceeds_timeout_still_occupies_its_slot(backend: BlockingBackend):
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:

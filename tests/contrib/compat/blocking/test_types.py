@@ -11,7 +11,7 @@ import pytest
 
 from .programs import ROOT
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 PROGRAM = """
 from dataclasses import dataclass
