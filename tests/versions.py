@@ -1,4 +1,4 @@
-"""RabbitMQ versions for tests that start a broker. Only `make test-full` runs them on every version."""
+"""RabbitMQ versions for tests that start a broker. All but the selected version are `slow`."""
 
 import pytest
 

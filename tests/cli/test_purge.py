@@ -14,6 +14,7 @@ from fogactors.runtime.config.settings import load
 from fogactors.runtime.connect import connect
 from tests.support.errors import Mentions
 from tests.support.fog import connected
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.also_up(in_ci=True)]
 
@@ -85,6 +86,25 @@ async def test_purge_keeps_later_tasks_and_other_names(name):
         await Purge(await clients.open_bus(), await clients.open_store(), plan, settings).run()
         kept = [task.id for task in await shop.find_tasks(state="queued")]
         assert kept == ([later, other_name] if name else [later])
+
+
+async def test_purge_spares_a_task_that_started_after_the_plan(fog):
+    started, finish = fog.folder / "started", fog.folder / "finish"
+    settings = load(None, os.environ, default_ok=True)
+    submit = fog.start_submit("hold", f"mark={started}", f"until={finish}")
+    async with connect(settings, "purge") as clients:
+
+        async def plan_with_task():
+            plans.append(await plan_purge(clients, ["tasks.*"], f"{fog.module}.hold"))
+            return plans[-1].listed
+
+        plans = []
+        await eventually(plan_with_task, "the task in the plan")
+        await fog.executor()
+        await eventually(started.exists, "the start of the task")
+        await Purge(await clients.open_bus(), await clients.open_store(), plans[-1], settings).run()
+    finish.touch()
+    assert (await submit.wait()).code == 0
 
 
 @pytest.mark.slow

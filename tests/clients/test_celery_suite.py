@@ -40,7 +40,7 @@ SUBSET = (
     "test_signature_serialization or test_nested_group or test_replace or test_chord_on_error or test_parent_ids)"
     " and not nesting"
 )
-"""The tests that CI runs. It omits slow tests, and those that need a worker in their own process."""
+"""A quick selection. It omits slow tests, and those that need a worker in their own process."""
 
 
 @pytest.fixture(scope="module")

@@ -28,12 +28,6 @@ service = Service("{name}")
 @service.task
 async def double(number: int) -> int:
     return 2 * number
-
-
-@service.task
-async def double_all(numbers: list[int]) -> list[int]:
-    handles = [await double.submit(number) for number in numbers]
-    return [await handle.result(timeout=30) for handle in handles]
 """
 NEW_TASK = """
 

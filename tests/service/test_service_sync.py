@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import socket
+import weakref
+from dataclasses import dataclass
 
 import pytest
 
@@ -10,6 +13,7 @@ from fogactors import Service
 from fogactors.errors import BusUnavailable, ConfigError, TaskDefinitionError, TaskFailed, UsageError
 from fogactors.service.loading import find_service
 from tests.support.errors import Mentions, raises
+from tests.support.polling import eventually_sync
 
 shop = Service("shop")
 empty = Service("empty")
@@ -34,6 +38,29 @@ def test_synchronous_programs_use_blocking_facade():
         assert service.handle(handle.id).status().state == "succeeded"
         with pytest.raises(TaskFailed, match="not yet"):
             service.submit(fail).result(timeout=10)
+
+
+@dataclass
+class Report:
+    text: str
+
+
+@pytest.mark.usefixtures("in_memory")
+def test_blocking_facade_does_not_keep_the_results_of_finished_calls():
+    reports = Service("reports")
+
+    @reports.task
+    async def write() -> Report:
+        return Report("fog")
+
+    def is_freed() -> bool:
+        gc.collect()
+        return result() is None
+
+    with reports.blocking as service:
+        result = weakref.ref(service.submit(write).result(timeout=10))
+        service.submit(write).result(timeout=10)  # An idle thread may still refer to its latest call.
+        eventually_sync(is_freed, "the release of the result")
 
 
 def test_duplicate_task_name_is_rejected():

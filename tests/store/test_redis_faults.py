@@ -267,7 +267,6 @@ async def test_listener_on_dead_connection_raises(server: RedisServer, how: str)
             assert await anext(again) == "after"
 
 
-@pytest.mark.slow
 async def test_listener_waits_as_long_as_redis_answers_pings(server: RedisServer):
     async with far(server) as (store, _), store.listen("still") as notices:
         with anyio.move_on_after(5) as scope:

@@ -7,7 +7,6 @@ logged in one line.
 from __future__ import annotations
 
 import os
-import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -31,8 +30,6 @@ from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
-
-OUTAGE_EVENT = re.compile("Store|Heartbeat|Unavailable|Recovered")
 
 
 def outages(process, change: str, component: str | None = None) -> list[dict]:

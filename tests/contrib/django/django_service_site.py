@@ -310,6 +310,19 @@ class DatabaseOptions(TransactionTestCase):
             handle.result(TIMEOUT_S)
             eventually(lambda: not OutboxRow.objects.exists())
 
+    def test_outbox_waits_for_the_commit_of_its_own_database(self):
+        service = Service("other")
+        other_outbox = Outbox(service, using="persistent")
+
+        @service.task
+        async def ping() -> None: ...
+
+        with service.blocking, transaction.atomic("persistent"):
+            with TestCase.captureOnCommitCallbacks(using="persistent") as callbacks:
+                other_outbox.submit(ping.call())
+            transaction.set_rollback(True, "persistent")
+        assert len(callbacks) == 1
+
     def test_outbox_works_without_autocommit(self):
         self.check_row_is_published_and_deleted("manual")
 

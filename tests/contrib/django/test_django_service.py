@@ -78,7 +78,6 @@ print(jobs.blocking.submit(script.outside).outcome(30).error.type)
 }
 
 
-@pytest.mark.slow
 @pytest.mark.services
 async def test_connections_and_outbox(django_python: Path, postgresql: PostgreSQL, tmp_path: Path):
     with Project(django_python, tmp_path, DJANGO_SETTINGS_MODULE="settings", **postgresql.variables()) as project:

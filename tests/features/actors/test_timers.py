@@ -190,6 +190,15 @@ async def test_tick_becomes_a_dead_letter_after_its_last_attempt(shop):
     assert dead_letter.attempts == 3
 
 
+async def test_each_tick_has_all_its_attempts(shop):
+    Log, functions = define_log(shop, retry=2)
+    functions.append(lambda log: log.every(3600, log.poll))
+    async with shop.testing() as fog:
+        await Log.ref("k").ask(Log.run)
+        await fog.run_actors(seconds=2 * 3600 + 100)
+        assert len(fog.recorder.of(MessageRetried)) == 2 * 2
+
+
 async def test_context_describes_each_attempt_of_a_message(shop):
     seen = []
 

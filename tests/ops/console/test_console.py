@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 import socket
 import ssl
 from contextlib import ExitStack
@@ -170,6 +171,28 @@ async def test_worker_without_tasks_shows_restarts_and_escapes_names(up, operato
     async with open_store(up.services) as store:
         write_beat(store, Heartbeat(node="south", role="silent", at=store.clock.now()), 10)
     await operator.sees("/trees?node=south", "Only 1 of the 2 processes")
+    assert (await worker.stop()).code == 0
+
+
+URGENT = """
+from fogactors import Service
+
+urgent = Service("urgent")
+
+
+@urgent.task(name="alarm", deadline_s=0.001)
+async def alarm() -> None: ...
+"""
+
+
+async def test_task_from_the_form_keeps_its_deadline(up, operator):
+    (up.fog.folder / "urgent.py").write_text(URGENT)
+    worker = up.fog.start("worker", "urgent:urgent", "-p", "1", services=up.services, NODE__NAME="east")
+    await operator.sees("/submit", "alarm")
+    worker.signal_all(signal.SIGSTOP)
+    response = await operator.post("/submit", content=urlencode({"task": "urgent/alarm"}), follow_redirects=False)
+    worker.signal_all(signal.SIGCONT)
+    await operator.sees(response.headers["location"], "expired")
     assert (await worker.stop()).code == 0
 
 

@@ -38,6 +38,21 @@ async def test_shutdown_waits_for_stop_lease_then_drains_and_stops_server(tmp_pa
         assert not here.sentinel.server.running
 
 
+async def test_stop_lease_is_held_until_the_server_has_stopped(tmp_path):
+    async with stage(tmp_path, A) as here:
+        here.says(A, A, A)
+        stop, holders = here.sentinel.server.stop, []
+
+        async def note_holder_and_stop(timeout_s: float) -> bool:
+            holders.append(await here.sentinel.store.holder(CLUSTER_STOPPING))
+            return await stop(timeout_s)
+
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled)
+            here.sentinel.server.stop = note_holder_and_stop
+        assert (holders, await here.sentinel.store.holder(CLUSTER_STOPPING)) == ([A], None)
+
+
 async def test_stop_waits_while_redis_restarts(tmp_path):
     """Deploying the whole stack also restarts Redis, and the three brokers must not stop simultaneously."""
     async with stage(tmp_path, A, stop_wait_s=20.0) as here:
