@@ -98,10 +98,14 @@ async def test_purge_spares_a_task_that_started_after_the_plan(fog):
             plans.append(await plan_purge(clients, ["tasks.*"], f"{fog.module}.hold"))
             return plans[-1].listed
 
+        async def is_running():
+            [task_id] = plans[-1].listed
+            return json.loads((await fog.run("task", "where", task_id, "--json")).out)["state"] == "running"
+
         plans = []
         await eventually(plan_with_task, "the task in the plan")
         await fog.executor()
-        await eventually(started.exists, "the start of the task")
+        await eventually(is_running, "the report of the running task")
         await Purge(await clients.open_bus(), await clients.open_store(), plans[-1], settings).run()
     finish.touch()
     assert (await submit.wait()).code == 0

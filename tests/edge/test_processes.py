@@ -286,7 +286,6 @@ async def test_update_reports_the_grants_that_it_removes(fog, center):
         assert updated.err == Mentions("removed from submits: hub")
 
 
-@pytest.mark.slow
 async def test_rotation_revokes_only_the_old_token(fog, center):
     async with enrolled(fog, center, SITE) as token, connected(replace(center, amqp_url=url_of(token))) as old:
         new = (await fog.run("site", "rotate", SITE, services=center)).out.strip()

@@ -133,6 +133,18 @@ async def test_restart_redelivers_only_unacknowledged_messages(tmp_path):
         ]
 
 
+async def test_message_published_after_a_restart_does_not_replace_a_held_one(tmp_path):
+    async with Life(tmp_path) as life:
+        await life.bus.publish("x", "k", Message(b"held"))
+        inbox = Inbox()
+        await life.bus.consume("q", inbox, prefetch=1)
+        await inbox.take(1)
+    async with Life(tmp_path) as life:
+        await life.bus.publish("x", "k", Message(b"new"))
+    async with Life(tmp_path) as life:
+        assert [each.body for each in await life.take("q", 2)] == [b"held", b"new"]
+
+
 async def test_delays_and_dead_lettering_resume_after_restart(tmp_path):
     delay = Queue("delay", policy=Policy(message_ttl_ms=300, dead_letter_exchange="", dead_letter_routing_key="q"))
     async with Life(tmp_path) as life:

@@ -477,7 +477,6 @@ async def test_long_time_limit_does_not_protect_an_unresponsive_process(app: App
     app.release()
 
 
-@pytest.mark.slow
 async def test_replacement_of_a_paused_process_stays_paused(app: App):
     worker = await app.worker("--processes", "1", NODE__NAME=(node := app.client.name))
     [pid] = await app.pids(1)
