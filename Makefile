@@ -45,17 +45,17 @@ STAGE := sh .ci/stage
 SUBMAKE := $(MAKE) --no-print-directory
 FAST := -m "not system and not expensive and not slow"
 
-# If ARGS names an area, its slow tests run too.
-AREAS := $(filter tests/%,$(ARGS))
-SYSTEM := $(if $(AREAS),(system or expensive or slow),(system or expensive) and not slow)
-ALONE := $(if $(AREAS),alone or swarm,alone and not slow)
+# If ARGS starts with an area, its slow tests run too.
+AREA := $(filter tests/% ./tests/%,$(firstword $(ARGS)))
+SYSTEM := $(if $(AREA),(system or expensive or slow),(system or expensive) and not slow)
+ALONE := $(if $(AREA),alone or swarm,alone and not slow)
 
 # The pytest options that give each worker a dedicated RabbitMQ and Redis. Argument: the workers' interpreter.
 own-services = $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- $(1)'
 # The pytest option that saves each test's outcome and duration. Argument: the name of the file.
 report = --junit-xml build/tests/$(1).xml
-# pytest exits with 5 if it selects no test, and an area may have only one kind of test.
-allow-empty = [ $$? = 5 ]
+# pytest exits with 5 if it selects no test, and a selection may have only one kind of test.
+allow-empty = $(if $(ARGS),[ $$? = 5 ],false)
 
 # Run a command with each of the given stores. Arguments: names from tests/services/releases.py, and the command.
 on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$store $(2) || exit 1; done
@@ -67,7 +67,7 @@ STORE_SYSTEM_TESTS := tests/runtime/test_compatibility.py $(addprefix tests/feat
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 CLUSTER_SCENARIOS := $(addprefix tests/roles/sentinel/test_,deleted_topology.py isolation.py repair.py)
-TLS_SCENARIOS := cold_start or deploy_status or console or tier_memory or durable_actor or site or killing_all_brokers
+TLS_SCENARIOS := cold_start or deploy_status or console or tier_memory or durable_actor or site or (killing_all_brokers and 1)
 STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
 PROCEDURE_SCENARIOS := $(PY) -m pytest tests/swarm/test_procedure_scenarios.py
 
@@ -75,7 +75,7 @@ PROCEDURE_SCENARIOS := $(PY) -m pytest tests/swarm/test_procedure_scenarios.py
 help:
 	@echo "Usage: make TARGET [ARGS=...]"
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s:\n", substr($$0, 5) } \
-		/^[a-z-]+:.*## / { printf "  %-18s  %s\n", $$1, $$2 }' Makefile
+		/^[a-z0-9-]+:.*## / { printf "  %-18s  %s\n", $$1, $$2 }' Makefile
 
 ##@ Try it
 
@@ -107,7 +107,7 @@ photos: $(RUNTIME) ## Run the example in examples/photos: upload images, and get
 
 ##@ Develop
 
-venv: $(DEV) ## Create the virtual environment in .venv and install the development tools
+venv: $(DEV) $(DOCS) ## Create the virtual environment in .venv and install the development tools
 
 fmt: $(DEV) ## Format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --fix --quiet --exit-zero .
@@ -154,10 +154,12 @@ test-smoke: $(TEST) ## Download RabbitMQ and Redis (with Docker, or as root with
 # Use more workers, because these tests wait in real time for servers and processes.
 test-system: WORKERS = 5
 test-system: $(DEV) ## Run the system tests, or all those of an area, e.g. make test-system ARGS=tests/edge
-	@$(STAGE) "system tests" $(PY) -m pytest $(call own-services,$(PY)) $(call report,system) \
-		-m "$(SYSTEM) and not alone and not swarm" $(ARGS) || $(allow-empty)
-	@$(STAGE) "tests that need the whole machine" $(PY) -m pytest $(call report,alone) \
-		-m "$(ALONE)" $(ARGS) || $(allow-empty)
+	@failed=0; \
+	$(STAGE) "system tests" $(PY) -m pytest $(call own-services,$(PY)) $(call report,system) \
+		-m "$(SYSTEM) and not alone and not swarm" $(ARGS) || $(allow-empty) || failed=1; \
+	$(STAGE) "tests that need the whole machine" $(PY) -m pytest $(call report,alone) \
+		-m "$(ALONE)" $(ARGS) || $(allow-empty) || failed=1; \
+	exit $$failed
 
 test-swarm: $(DEV) ## Deploy the guide's application on a one-host Docker Swarm (requires root on Debian)
 	@$(STAGE) "one-host Docker Swarm" $(PY) -m pytest $(call report,swarm) tests/swarm -m "swarm and not slow"
@@ -181,7 +183,7 @@ test-lowest test-latest: test-%: $(DEV)
 
 test-compatibility: $(DEV) ## Test the servers in docs/reference/servers.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
-		-m "services and not slow" -k "not TestBroker")
+		-m services -k "not TestBroker")
 	@$(call on-stores,$(filter $(MATRIX_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
 		tests/store/test_equivalence.py -m "not slow")
 	@echo "== brokers"

@@ -100,7 +100,7 @@ async def test_purge_spares_a_task_that_started_after_the_plan(fog):
 
         async def is_running():
             [task_id] = plans[-1].listed
-            return json.loads((await fog.run("task", "where", task_id, "--json")).out)["state"] == "running"
+            return json.loads((await fog.run("task", "status", task_id, "--json")).out)["state"] == "running"
 
         plans = []
         await eventually(plan_with_task, "the task in the plan")

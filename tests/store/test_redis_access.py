@@ -215,7 +215,6 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ACCESS_ROLES)
 async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRedis, role: str):
     # Redis checks only the commands that a script reaches, so each role starts with the same data.

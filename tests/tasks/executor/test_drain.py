@@ -144,15 +144,6 @@ async def test_tasks_are_requeued_to_their_original_queue():
             assert len(await back_in_its_queue(system, queue)) == 1
 
 
-async def test_requeued_task_keeps_its_message_priority():
-    async with fog(drain_s=0.05) as system:
-        await publish(system, message(tasks.hold, b'{"name": "a"}'), priority=7)
-        await system.recorder.wait_for(TaskStarted)
-        await system.stop()
-        [delivery] = await system.peek("tasks.normal")
-        assert delivery.priority == 7
-
-
 async def test_task_is_not_lost_if_broker_rejects_requeue_during_drain():
     async with fog(drain_s=0.05, publish_timeout_s=0.05) as system:
         handle = await system.submit(tasks.hold, "a", "never")

@@ -136,6 +136,18 @@ async def test_full_worker_requeues_republished_high_priority_task_before_rabbit
         assert unsettled(system) == 1 + is_kept
 
 
+@virtual
+async def test_returned_task_keeps_its_message_priority_before_rabbitmq_4_3():
+    async with fog(wrap_bus=broker_version((4, 0)), drain_s=0) as system:
+        await system.submit(tasks.hold.options(cpu=0.3), "blocker")
+        await system.recorder.wait_for(TaskStarted)
+        waiting = message(tasks.note, b'{"name":"a"}', priority="high", cpu=0.3, hops=2)
+        await publish(system, waiting, "high_priority", priority=7)
+        await anyio.sleep(0.2)
+        [copy] = await system.peek("tasks.high_priority")
+        assert (decode(copy.body, TaskMessage).hops, copy.priority) == (3, 7)
+
+
 @pytest.mark.slow
 @pytest.mark.expensive
 @virtual
