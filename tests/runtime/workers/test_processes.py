@@ -309,11 +309,13 @@ async def test_worker_is_up_only_after_its_children_can_run_tasks(app: App):
     await handle.result(WAIT_S)
 
 
-async def test_sigterm_drains_every_process(app: App):
+@pytest.mark.parametrize("to_all", [False, True], ids=["to the parent", "to every process"])
+async def test_sigterm_drains_every_process(app: App, to_all: bool):
     worker = await app.worker("--processes", "2", "--concurrency", "2")
     handles, family = [await app.submit("hold") for _ in range(8)], worker.children()
     await eventually(lambda: len(app.marks("held")) == 2, "a task in each process", WAIT_S)
-    worker.process.terminate()
+    for process in (*(family if to_all else ()), worker.process):
+        process.terminate()
     await worker.line("draining")
     app.release()
     assert (await worker.wait()).code == 0

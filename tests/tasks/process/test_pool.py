@@ -500,17 +500,6 @@ async def test_child_does_not_remove_temporary_directory_of_siblings(
     assert await run_in_three_children("scratch") == [[]] * 3
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
-async def test_template_survives_a_signal_to_every_process(number: signal.Signals) -> None:
-    async with ProcessPool(1) as pool:
-        before = await value(pool, "pid")
-        template = psutil.Process(before).parent()
-        template.send_signal(number)
-        psutil.Process(before).kill()
-        await eventually(lambda: dead(before))
-        assert psutil.Process(await value(pool, "pid")).parent() == template
-
-
 async def test_killed_template_is_replaced() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
