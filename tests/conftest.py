@@ -40,6 +40,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def small_heap():
+    """Exclude what each module leaves behind from garbage collection too. Otherwise, the pauses grow to seconds."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def folders(tmp_path_factory):
     """Isolate tests from the user's data and from unrelated `fogactors up` instances."""

@@ -57,7 +57,7 @@ from fogactors.store.pool import REPLICA_ERRORS, RETRY_AFTER, NamedPool, blockin
 from fogactors.store.replication import Replication
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sentinel import Discovery
-from fogactors.store.timeouts import RequestTimeout
+from fogactors.store.timeouts import RequestTimeout, current_timeout
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport, to_bytes
 from fogactors.util.clock import loop_time
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
@@ -323,7 +323,7 @@ class RedisTransport(Transport):
         """
         address = self._address
         pool = self._client.connection_pool
-        connection = await pool.get_connection(*POOL_ARGUMENTS)
+        connection = await _connection_from(pool)
         try:
             with suppress(ConnectionError):
                 return await self._exchange(connection, address, batch, scripts)
@@ -497,6 +497,17 @@ async def _subscribe(pubsub: Any, channels: Sequence[str]) -> None:
         message = await pubsub.get_message(timeout=POLL_S)
         if message is not None and message["type"] == "subscribe":
             return
+
+
+async def _connection_from(pool: Any) -> Any:
+    """Take a connection. Try again if connecting timed out only because the event loop was blocked."""
+    try:
+        return await pool.get_connection(*POOL_ARGUMENTS)
+    except redis.TimeoutError:
+        timeout = current_timeout()
+        if timeout is None or not timeout.was_blocked:
+            raise
+    return await pool.get_connection(*POOL_ARGUMENTS)
 
 
 def _options(retry: type[AsyncRetry | Retry], timings: Timings) -> dict[str, Any]:

@@ -74,6 +74,11 @@ class RequestTimeout:
         """Whether this timeout or an enclosing one has expired."""
         return self._was_reached or (self._outer is not None and self._outer.has_expired)
 
+    @property
+    def was_blocked(self) -> bool:
+        """Whether the event loop has been blocked since this timeout started."""
+        return self._lag_s > 0
+
     def restart(self, delay_s: float = 0.0) -> None:
         """Restart this timeout and the enclosing ones, so that they start counting `delay_s` seconds from now."""
         self._deadline = max(self._deadline, self._loop.time() + delay_s + self._seconds)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from datetime import UTC, datetime
 from uuid import uuid4
 
@@ -22,6 +24,7 @@ from fogactors.store import Store, done_channel
 from fogactors.store.breaker import within
 from fogactors.store.pipeline import CONNECTIONS
 from fogactors.store.pool import NamedPool
+from fogactors.store.redis import CONNECT_TIMEOUT_S
 from fogactors.util.latency import SAMPLES, RoundTrip
 from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
@@ -265,6 +268,19 @@ async def test_listener_on_dead_connection_raises(server: RedisServer, how: str)
         async with store.listen("dead") as again:
             await store.notify("dead", "after")
             assert await anext(again) == "after"
+
+
+async def test_connection_does_not_time_out_while_the_event_loop_is_blocked(server: RedisServer, monkeypatch):
+    open_connection, pauses = asyncio.open_connection, [CONNECT_TIMEOUT_S + 0.1]
+
+    async def block_once_and_open(**options):
+        time.sleep(pauses.pop() if pauses else 0)  # noqa: ASYNC251 - like a task that holds the GIL
+        return await open_connection(**options)
+
+    monkeypatch.setattr(asyncio, "open_connection", block_once_and_open)
+    async with client(server.url) as store:
+        assert await store.result("absent") is None
+    assert not pauses
 
 
 async def test_listener_waits_as_long_as_redis_answers_pings(server: RedisServer):
