@@ -151,8 +151,6 @@ test-smoke: $(TEST) ## Download RabbitMQ and Redis (with Docker, or as root with
 	@$(PY) -m tests.services fetch
 	@$(PY) -m pytest tests/test_smoke.py
 
-# Use more workers, because these tests wait in real time for servers and processes.
-test-system: WORKERS = 5
 test-system: $(DEV) ## Run the system tests, or all those of an area, e.g. make test-system ARGS=tests/edge
 	@failed=0; \
 	$(STAGE) "system tests" $(PY) -m pytest $(call own-services,$(PY)) $(call report,system) \
@@ -174,7 +172,6 @@ soak: $(DEV) ## Run every feature together under faults for an hour (requires ro
 	@$(PY) -m bench.soak $(ARGS)
 
 # The images pin their own dependencies.
-test-lowest test-latest: WORKERS = 5
 test-lowest: ## Run the tests with the oldest dependencies that pyproject.toml allows
 test-latest: ## Run the tests with the newest dependencies, instead of those in constraints.txt
 test-lowest test-latest: test-%: $(DEV)

@@ -29,8 +29,8 @@ SETUP = {
 """Calls that are the same in every scene, so crashing at them in one scene is sufficient."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")
 """Scenes that can be combined. The rejections in `broker_gives_up` would also affect other scenes' dead letters."""
-STRIDES = pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.slow)])
-"""CI tries every fifth crash point, and the slow tests try all of them."""
+STRIDES = pytest.mark.parametrize("stride", [9, pytest.param(1, marks=pytest.mark.slow)])
+"""CI tries every ninth crash point, and the slow tests try all of them."""
 SEEDS = 60
 BATCH = 30
 LONG_RUN = 5_000

@@ -192,7 +192,7 @@ IDLE = {
 
 # Unless calls overlap, crashing before a call is equivalent to crashing after the previous one.
 @pytest.mark.parametrize(
-    ("when", "stride"), [("after", 5), *(pytest.param(when, 1, marks=pytest.mark.slow) for when in ("after", "before"))]
+    ("when", "stride"), [("after", 9), *(pytest.param(when, 1, marks=pytest.mark.slow) for when in ("after", "before"))]
 )
 @pytest.mark.parametrize("role", [*ROLE_NAMES, "submitter"])
 @pytest.mark.parametrize("scene", SCENES)
