@@ -172,7 +172,7 @@ def test_every_guarantee_cites_existing_tests():
         tests = re.findall(r"`(tests/[\w/.]+)::(\w+)`", promise)
         assert tests, f"this guarantee cites no test: {promise}"
         for path, name in tests:
-            assert re.search(rf"^(async )?def {name}\(", (ROOT / path).read_text(), re.MULTILINE), f"{path}::{name}"
+            assert re.search(rf"^ *(async )?def {name}\(", (ROOT / path).read_text(), re.MULTILINE), f"{path}::{name}"
 
 
 def words(*pages: Path) -> int:

@@ -7,6 +7,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Generator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -24,11 +25,12 @@ _started: list[str] = []
 
 
 def pytest_configure() -> None:
-    sys.addaudithook(_record_process)
+    # The hook gets the events as an argument, because it outlives this module's globals at exit.
+    sys.addaudithook(partial(_record_process, _PROCESS_EVENTS))
 
 
-def _record_process(event: str, arguments: tuple[object, ...]) -> None:
-    if event in _PROCESS_EVENTS:
+def _record_process(events: frozenset[str], event: str, arguments: tuple[object, ...]) -> None:
+    if event in events:
         _started.append(str(arguments[0]) if arguments else event)
 
 

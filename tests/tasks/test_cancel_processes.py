@@ -124,30 +124,40 @@ async def cancelled(handle: Handle[object], found: str, note: str = "") -> None:
     assert time.monotonic() - began < WITHIN_S
 
 
-@pytest.mark.slow
-@pytest.mark.also_up
-@pytest.mark.parametrize("kind", ["in_loop", "in_thread", "in_process"])
-async def test_running_task_is_cancelled_within_five_seconds(fog, kind):
-    async with ticking(fog) as it:
-        await it.executor()
-        handle = await it.submit(kind)
-        await eventually(lambda: it.ticks > 0, "it runs")
-        found = await handle.status()
-        assert (found.state, found.attempts, found.name) == ("running", 1, f"{MODULE}.{kind}")
-        await cancelled(handle, "running", THREAD if kind == "in_thread" else "")
-        match kind:
-            case "in_loop":
-                await eventually((it.folder / "ended").exists, "it was ended", WITHIN_S)
-            case "in_process":
-                pid = int((it.folder / "pid").read_text())
-                await eventually(lambda: not psutil.pid_exists(pid), "its process was killed", WITHIN_S)
-            case _:
-                so_far = it.ticks
-                await eventually(lambda: it.ticks > so_far, "it runs on, as was said", WITHIN_S)
-                (it.folder / "stop").touch()
-                await eventually((it.folder / "ended").exists, "its own end", WITHIN_S)
-        assert (await handle.outcome(1)).state == "cancelled"
-        assert (await handle.status()).state == "cancelled"
+class TestOnOneExecutor:
+    @pytest.fixture(scope="class", autouse=True)
+    @staticmethod
+    def executor(services, tmp_path_factory):
+        shared = Fog(services, tmp_path_factory.mktemp("executor"))
+        (shared.folder / f"{MODULE}.py").write_text(TASKS)
+        try:
+            anyio.run(shared.role, "tier-executor", "--tier", "light", "-i", MODULE)
+            yield
+        finally:
+            shared.clean_up()
+
+    @pytest.mark.also_up
+    @pytest.mark.parametrize("kind", ["in_loop", "in_thread", "in_process"])
+    async def test_running_task_is_cancelled_within_five_seconds(self, fog, kind):
+        async with ticking(fog) as it:
+            handle = await it.submit(kind)
+            await eventually(lambda: it.ticks > 0, "it runs")
+            found = await handle.status()
+            assert (found.state, found.attempts, found.name) == ("running", 1, f"{MODULE}.{kind}")
+            await cancelled(handle, "running", THREAD if kind == "in_thread" else "")
+            match kind:
+                case "in_loop":
+                    await eventually((it.folder / "ended").exists, "it was ended", WITHIN_S)
+                case "in_process":
+                    pid = int((it.folder / "pid").read_text())
+                    await eventually(lambda: not psutil.pid_exists(pid), "its process was killed", WITHIN_S)
+                case _:
+                    so_far = it.ticks
+                    await eventually(lambda: it.ticks > so_far, "it runs on, as was said", WITHIN_S)
+                    (it.folder / "stop").touch()
+                    await eventually((it.folder / "ended").exists, "its own end", WITHIN_S)
+            assert (await handle.outcome(1)).state == "cancelled"
+            assert (await handle.status()).state == "cancelled"
 
 
 @pytest.mark.slow

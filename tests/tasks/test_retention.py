@@ -280,8 +280,7 @@ def limit_flows(fog, size: int) -> None:
     fog.store.execute("HSET", "fog:budget:usage", "idempotency_keys", round(LIVE_SHARE * limit) - size)
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_backlog_of_flows_drains_without_failures():
     # All first steps precede the second steps in one queue, and the pending results exceed the reaper's prefetch.
     async with shop.testing(timings=without_recount(flow_repair_s=0.02), skip_delays=False) as fog:
@@ -294,8 +293,7 @@ async def test_backlog_of_flows_drains_without_failures():
         assert fog.recorder.of(ResultsDelayed)
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_waiting_step_results_do_not_block_other_pending_results():
     async with shop.testing(timings=without_recount(), skip_delays=False) as fog:
         limit_flows(fog, 1 << 20)
@@ -319,8 +317,7 @@ async def stall_flows(fog, count: int) -> list:
     return [handle for handle in handles if not fog.store.result(f"{handle.id}.1")]
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_reaper_does_not_pause_before_it_has_seen_every_result():
     async with shop.testing(timings=without_recount(retry_s=1000 * HOUR), skip_delays=False) as fog:
         await stall_flows(fog, 140)

@@ -90,8 +90,7 @@ async def test_results_reach_next_step_without_reaper(flow, result):
         assert await run(flow) == result
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_results_keep_member_order_across_pages():
     numbers = range(2 * PAGE + 1)
     async with shop.testing():
@@ -346,8 +345,7 @@ async def test_reaper_stops_without_waiting_for_unconfirmed_step():
 # -- submitting
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_flow_larger_than_its_queue_waits_in_store():
     timings = Timings(flow_lease_s=600)  # A full window admits one more step after each lease, as a probe.
     async with shop.testing(roles=("dlq-reaper",), timings=timings) as fog:

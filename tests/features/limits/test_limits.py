@@ -115,8 +115,7 @@ async def test_short_tasks_start_in_order_without_delay_or_polling():
     assert shop.started == list(range(200))
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
     shop = Shop(at_once=1, per="order.customer")
     async with shop.testing():

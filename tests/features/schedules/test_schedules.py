@@ -238,16 +238,14 @@ async def test_run_that_expired_unseen_is_not_replaced():
         assert (submitted(fog), fog.recorder.of(RunReplaced)) == (["01:00", "02:00"], [])
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 async def test_run_without_result_does_not_block_schedule_forever():
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
         await live(fog, 3 * HOUR_S, fog.scheduler)
         assert (submitted(fog), len(fog.recorder.of(RunLost))) == (["01:00", "03:00"], 1)
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 @pytest.mark.parametrize(("queue", "runs"), [("tasks.normal", 1), ("tasks.low_priority", 2)])
 async def test_run_in_paused_queue_is_not_presumed_lost(queue, runs):
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
@@ -287,8 +285,7 @@ async def test_draining_worker_records_last_run_but_starts_no_new_runs():
 # -- failures
 
 
-@pytest.mark.slow
-@pytest.mark.system
+@pytest.mark.expensive
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_crash_at_any_point_neither_loses_nor_repeats_scheduled_run(when):
     for number in count(1):
