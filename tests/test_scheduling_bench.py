@@ -55,7 +55,6 @@ def test_long_task_on_idle_worker_does_not_increase_prefetch() -> None:
     assert extras["returns_per_task"] * len(jobs) == 1  # Only the second low-priority task reaches the full worker.
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("kind", workloads.GENERATED)
 def test_generated_workload_finishes_near_the_lower_bound(kind: str) -> None:

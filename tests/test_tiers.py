@@ -38,7 +38,6 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.slow
 def test_summary_groups_skips_by_reason(run):
     *_, skipped, hint, total = run("tests/bus", NEEDS_SERVICES, "-m", "not system")
     assert skipped == "2 skipped: no Docker"
@@ -46,7 +45,6 @@ def test_summary_groups_skips_by_reason(run):
     assert total.startswith("2 skipped in")
 
 
-@pytest.mark.slow
 def test_missing_service_fails_in_ci(run):
     assert run("tests/bus", NEEDS_SERVICES, ci="true")[-1].startswith("2 failed")
 
@@ -60,7 +58,6 @@ def test_folder_determines_tier_and_timeout(run, folder, tier, seconds):
     assert run(folder, source, "-m", tier)[-1].startswith("1 passed")
 
 
-@pytest.mark.slow
 def test_services_marker_selects_system_tier_except_for_smoke_test(run):
     source = """
 import pytest
@@ -86,12 +83,10 @@ def test_smoke_test_installs_nothing_without_cached_servers(tmp_path, ci, outcom
     assert list(tmp_path.rglob("*")) == []
 
 
-@pytest.mark.slow
 def test_fast_tier_does_not_import_system_folders(run):
     assert run("tests/clients", "raise ImportError", "-m", "not system and not slow")[-1].startswith("no tests ran")
 
 
-@pytest.mark.slow
 def test_fast_test_that_starts_process_fails(run):
     source = """
 import os, subprocess, pytest

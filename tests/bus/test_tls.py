@@ -132,14 +132,12 @@ async def test_untrusted_certificate_is_rejected_with_one_line_error(fog: Fog, s
         await store.close()
 
 
-@pytest.mark.slow
 async def test_tls_connection_to_plaintext_servers_fails(fog: Fog, secure: Secure, shared_services: Services):
     done = await fog.run("run", "dlq-reaper", **{**secure.on(), "services": shared_services})
     assert done.code == 2, done
     assert done.said[0] == Mentions("TLS")
 
 
-@pytest.mark.slow
 async def test_certificate_hostname_is_verified(fog: Fog, secure: Secure):
     services = secure.services
     other_name = Services(services.amqp_url.replace("127.0.0.1", "127.1"), "", services.redis_url)

@@ -52,7 +52,6 @@ async def test_failed_task_exits_1_with_error_type_and_message(fog):
     assert done.err == f"fogactors: {fog.module}.fails failed after 1 attempt: ValueError: broken pump\n"
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_unknown_task_fails_immediately_with_its_name(fog):
     await fog.executor()
@@ -88,7 +87,6 @@ async def test_submit_times_out_without_executor(fog):
         await eventually(lambda: depth(bus, "tasks.normal.heavy", 0), "somebody who takes it")
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_demo_can_use_running_workers(fog):
     fog.start("run", "tier-executor", "--tier", "heavy", "--import", "fogactors.cli.demo.work")

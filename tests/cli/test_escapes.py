@@ -61,7 +61,6 @@ async def plant(fog: Fog) -> None:
     await eventually(is_counted, "the message and the dead letter")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--json",)], ids=["text", "json"])
 @pytest.mark.parametrize(
     ("name", "shown"),

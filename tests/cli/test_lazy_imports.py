@@ -17,14 +17,12 @@ def report_imports(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
 def test_help_does_not_import_aio_pika():
     _, imports = start("--help").communicate(timeout=60)
     assert "typer" in imports
     assert "aio_pika" not in imports
 
 
-@pytest.mark.slow
 def test_garbage_collection_is_enabled_after_the_imports(tmp_path):
     (tmp_path / "shop.py").write_text(
         "import gc\nfrom fogactors import Service\nshop = Service('shop')\nprint('collecting:', gc.isenabled())\n"

@@ -29,7 +29,6 @@ async def test_heartbeat_alone_replies(fog):
     assert await printed_nodes(fog) == ["edge1"]
 
 
-@pytest.mark.slow
 async def test_heartbeat_alone_runs_without_a_topology(fog, bare):
     heartbeat = await fog.role("heartbeat", services=bare)
     await heartbeat.line("cannot reply")

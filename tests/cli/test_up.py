@@ -208,7 +208,6 @@ def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Pa
             assert int(fog("submit", "--service", "shop:shop", "process")) in pids_of(worker)
 
 
-@pytest.mark.slow
 def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Popen[str]):
     assert fog("up", "--memory") == Mentions(up.pid)
 
@@ -222,7 +221,6 @@ def test_up_runs_service_tasks(shop: subprocess.Popen[str], task: str):
     assert int(fog("submit", "--service", "shop:shop", task)) in pids_of(shop)
 
 
-@pytest.mark.slow
 def test_up_serves_service_calls(shop: subprocess.Popen[str]):
     call = "from shop import called, shop; shop.blocking.connect(); print(shop.blocking.call(called))"
     assert int(run("-c", call)) in pids_of(shop)
@@ -278,7 +276,6 @@ def test_unit_file_runs_command_with_its_options(here: Path):
     assert {start, f"WorkingDirectory={here}", "Type=notify"} <= set(lines)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="this machine has no systemd")
 def test_systemd_accepts_unit_file(here: Path):
     (here / "fogactors.service").write_text(fog("up", "--service-file"))
@@ -349,7 +346,6 @@ def test_missing_home_directory_is_reported_with_fix(monkeypatch: pytest.MonkeyP
         data_directory()
 
 
-@pytest.mark.slow
 def test_up_starts_its_own_broker_regardless_of_client_url(here: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_URL", "amqp://up:old@127.0.0.1:1")
     with running("up", "--memory", until="listening on"):

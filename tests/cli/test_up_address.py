@@ -96,7 +96,6 @@ def test_url_is_unchanged_after_up_is_killed(options: tuple[str, ...]):
         assert fog("url") == before
 
 
-@pytest.mark.slow
 def test_url_of_stopped_instance_is_printed_with_a_note():
     url = url_of_run()
     command = [sys.executable, "-m", "fogactors", "url", "--data", "data", "--json"]

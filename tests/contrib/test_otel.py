@@ -150,7 +150,6 @@ def test_traceparent_parsing_follows_standard(text, parsed):
     assert parse(text) == parsed
 
 
-@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_traceparent_reaches_children_events_and_calls():
@@ -184,7 +183,6 @@ async def test_task_with_invalid_traceparent_runs_without_trace():
         assert await handle.result(timeout=30) is None
 
 
-@pytest.mark.slow
 @pytest.mark.system
 def test_only_the_otel_module_needs_opentelemetry():
     program = "import sys; sys.modules['opentelemetry'] = None; from fogactors import *; print('ok')"
@@ -197,7 +195,6 @@ def test_only_the_otel_module_needs_opentelemetry():
 # -- with OpenTelemetry
 
 
-@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.usefixtures("in_memory")
 def test_spans_stay_nested_across_blocking_api_threads_events_and_calls(spans: Spans):
@@ -308,7 +305,6 @@ async def test_failed_call_marks_client_and_server_spans_as_errors(spans: Spans)
     assert errors == {SpanKind.SERVER: "KeyError", SpanKind.CLIENT: "RemoteError"}
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_rejected_publish_records_failed_span(spans: Spans):

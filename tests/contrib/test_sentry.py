@@ -311,7 +311,6 @@ async def test_each_scheduled_run_starts_a_new_trace(sent):
     assert len({event["contexts"]["trace"]["trace_id"] for event in sent()}) == 2
 
 
-@pytest.mark.slow
 async def test_child_process_flushes_its_events_when_it_exits(sent):
     async with shop.testing():
         await finish(warn)

@@ -197,7 +197,6 @@ async def test_supervision_messages_bypass_full_mailbox(tree, gate):
         assert tree.recorder.of(MessagesDiscarded)[0].tells == 3
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.asyncio_loops
 @pytest.mark.parametrize("overflow", ["block", "reject", "drop_oldest"])

@@ -53,7 +53,6 @@ def handshake(folder: Path, name: str, client_folder: Path | None = None) -> Non
     assert not thread.is_alive()
 
 
-@pytest.mark.slow
 def test_server_certificate_is_valid_for_listed_names(tmp_path):
     folder = tmp_path / "certs"
     found = create_certs(folder, ["fog.example", "10.0.0.11"])

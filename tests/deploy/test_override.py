@@ -104,7 +104,6 @@ def test_env_file_is_read_with_compose_rules(fog, deployed):
     assert deployed.definitions["fog-node-1"]["environment"].items() >= {"A": "costs $5", "B": "inline"}.items()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", ["file: certs/key", "environment: KEY"])
 def test_changed_secret_restarts_only_its_users(fog, deployed, source):
     override(f"services: {{fog-node-3: {{secrets: [key]}}}}\nsecrets: {{key: {{{source}}}}}")

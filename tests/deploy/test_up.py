@@ -177,7 +177,6 @@ def test_new_code_restarts_only_the_executors(fog, deployed):
     assert images(deployed) == {SECOND}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["[tasks]\ntime_limit_s = 60", "[tasks]\nmax_queued = 5", "[log]\nlevel = 'debug'"])
 def test_new_settings_restart_no_server(fog, deployed, setting):
     write("actors.toml", setting)

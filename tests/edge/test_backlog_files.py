@@ -98,7 +98,6 @@ async def test_default_budget_fits_a_small_disk(tmp_path, monkeypatch):
         assert site.backlog.report().limit == 90 * MIB
 
 
-@pytest.mark.slow
 async def test_files_still_count_after_a_restart(tmp_path):
     async with offline(tmp_path) as net:
         async with running_site(net):

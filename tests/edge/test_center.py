@@ -70,7 +70,6 @@ async def test_status_has_the_id_that_the_site_chose(tmp_path):
             await handle.cancel()
 
 
-@pytest.mark.slow
 async def test_result_waits_for_an_offline_site(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site(ttl_s=1):
         handle, store = await net.echo.options(result_ttl=1).submit(7), net.center.clients.store
@@ -205,7 +204,6 @@ async def test_site_resumes_its_failed_flow(tmp_path):
             assert await handle.result(TIMEOUT_S) == 1
 
 
-@pytest.mark.slow
 async def test_slow_call_outlasts_the_timeout_of_a_store_request(tmp_path, monkeypatch):
     monkeypatch.setattr("fogactors.edge.relay.WAIT_S", 0.05)
     async with Network.open(tmp_path) as net:

@@ -83,7 +83,6 @@ async def test_missing_grant_is_reported(tmp_path):
         assert app.net.report.error == ""
 
 
-@pytest.mark.slow
 async def test_budget_usage_survives_restart_and_resets_daily(tmp_path, monkeypatch):
     async with center(tmp_path) as app:
         async with app.site(offload_mb=0.15):

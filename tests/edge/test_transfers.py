@@ -64,7 +64,6 @@ async def test_cancellation_stops_a_download(tmp_path):
         assert net.ran == ["later"]
 
 
-@pytest.mark.slow
 async def test_download_does_not_delay_later_commands_of_its_queue(tmp_path):
     async with Network.open(tmp_path) as net:
         install = define_install(net)

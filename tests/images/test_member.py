@@ -336,7 +336,6 @@ def client_options(service: str, *, replicated: str) -> str:
     return stack.services[service]["environment"]["REDIS_CLI_OPTIONS"]
 
 
-@pytest.mark.slow
 @pytest.mark.services
 def test_single_redis_with_expired_certificate_is_healthy(members):
     name = members.names[0]

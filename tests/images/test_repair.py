@@ -28,7 +28,6 @@ async def cut_power(server: RedisServer, end: bytes) -> None:
         stream.write(end)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "end",
     [bytes(512), UNFINISHED[:-5], UNFINISHED, UNFINISHED + bytes(4096) + UNFINISHED],
@@ -66,7 +65,6 @@ DAMAGED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", DAMAGED)
 async def test_damaged_writes_are_never_removed(part):
     async with running(RedisServer(config=redis_manner())) as server:

@@ -74,7 +74,6 @@ def put(services: Services, queue: str, **arguments: Any) -> None:
     services.api("PUT", f"/queues/{quote(services.vhost, safe='')}/{queue}", body)
 
 
-@pytest.mark.slow
 def test_apply_creates_and_updates_declared_topology_and_diff_reports_changes(shop, bare):
     assert shop("apply").out.startswith(f"{COUNT}: ")
     assert json.loads(shop("apply", "--json").out) == UNCHANGED
@@ -92,7 +91,6 @@ def test_apply_creates_and_updates_declared_topology_and_diff_reports_changes(sh
     assert shop("diff", **changed).code == 0
 
 
-@pytest.mark.slow
 def test_removed_binding_is_reported(shop):
     assert shop("apply").code == 0
     moved = {"old": "order.#", "new": "order.paid"}
@@ -122,7 +120,6 @@ def test_immutable_differences_are_reported_before_any_change(shop, bare):
     }
 
 
-@pytest.mark.slow
 def test_declared_retry_queue_and_per_prefix_length_limit_take_effect(shop, bare):
     assert shop("apply").code == 0
     anyio.run(_hold, bare)
@@ -152,7 +149,6 @@ async def _hold(services: Services) -> None:
         await ready(wide, 9)
 
 
-@pytest.mark.slow
 def test_create_vhost_option_creates_missing_virtual_host(shop, bare):
     services = bare.in_vhost(f"{bare.vhost}-own")
     lacking = shop("apply", services=services)
@@ -164,7 +160,6 @@ def test_create_vhost_option_creates_missing_virtual_host(shop, bare):
         bare.api("DELETE", f"/vhosts/{quote(services.vhost, safe='')}")
 
 
-@pytest.mark.slow
 def test_users_can_access_only_permitted_resources(shop, bare):
     assert shop("apply").code == 0
     mark = uuid4().hex[:6]

@@ -147,7 +147,6 @@ async def test_status_names_the_command_that_restores_missing_items(fog: Fog, br
     assert await problems(fog, operator) == {}
 
 
-@pytest.mark.slow
 async def test_status_names_the_command_that_restores_a_site(fog: Fog, broker: Broker):
     site = f"north-{broker.suffix}"
     assert (await fog.run("site", "add", site)).code == 0

@@ -34,7 +34,6 @@ def entries(letters):
     return [entry_of(letter, offset) for offset, letter in enumerate(letters)]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_reading_offsets_in_ascending_order_reuses_one_consumer():
     async with desk() as here:

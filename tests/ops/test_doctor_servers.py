@@ -178,7 +178,6 @@ async def test_doctor_reports_each_injected_fault_with_fix(site: Site):
 # -- faults that need another broker or another container
 
 
-@pytest.mark.slow
 @pytest.mark.versions
 async def test_doctor_detects_unsupported_priority_levels(fog: Fog):
     (fog.folder / "actors.toml").write_text('[queues.jobs]\npriority = "levels"\n')
@@ -221,7 +220,6 @@ def small_container() -> Iterator[tuple[str, ...]]:
         group.rmdir()
 
 
-@pytest.mark.slow
 async def test_doctor_detects_container_smaller_than_largest_tier(small_container, fog: Fog):
     assert "docker update --memory 1216m CONTAINER" in (await doctor(fog, via=small_container)).values()
 

@@ -93,7 +93,6 @@ async def clear(services: Services, *queues: str) -> None:
             await bus.purge(queue)
 
 
-@pytest.mark.slow
 async def test_messages_move_once_and_in_order(services):
     await clear(services, QUEUE)
     async with running(services) as up:
@@ -282,7 +281,6 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert await StepStore(new).get(one, "charge") == "7"
 
 
-@pytest.mark.slow
 async def test_schedules_are_copied_and_not_rewound_on_rerun(services):
     old = stored(f"s{uuid4().hex}/report", "old")
     async with running(services) as up, open_store(services) as new:

@@ -63,7 +63,6 @@ def test_show_does_not_contact_broker(command):
     assert len(as_json["queues"]) == len(fog_topology().queues)
 
 
-@pytest.mark.slow
 @pytest.mark.versions
 def test_apply_creates_topology_and_is_idempotent(command, bare):
     before = command("topology", "diff")
@@ -79,7 +78,6 @@ def test_apply_creates_topology_and_is_idempotent(command, bare):
     assert (diff.code, diff.out) == (0, Mentions(COUNT))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [False, True])
 def test_apply_allows_canaries_for_older_sites_unless_revoked(command, bare, is_revoked: bool):
     site = f"north{uuid4().hex[:8]}"
@@ -185,7 +183,6 @@ def test_role_exits_with_one_line_error_on_queue_type_mismatch(command, bare, ki
     assert done.err == Mentions("fogactors topology diff")
 
 
-@pytest.mark.slow
 def test_role_exits_with_one_line_error_on_missing_queue(command, bare):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)

@@ -241,7 +241,6 @@ def submit_duplicate() -> None:
     lab.blocking.submit(double.options(id="second", idempotency_key="key"), 1)
 
 
-@pytest.mark.slow
 async def test_custom_id_of_a_duplicate_from_child_process_has_a_result():
     async with lab.testing():
         await double.options(idempotency_key="key").submit(1)
@@ -328,7 +327,6 @@ async def test_child_process_runs_flows(is_async: bool):
         assert await (await run_flows.submit(is_async)).result(timeout=30) == ([0, 2, 4], 6, ["succeeded"] * 3)
 
 
-@pytest.mark.slow
 async def test_task_can_catch_its_soft_time_limit():
     async with lab.testing():
         assert await (await export.submit(cleans_up=True)).result(timeout=30) == "cleaned up"

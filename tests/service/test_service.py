@@ -59,7 +59,6 @@ async def test_submitted_task_runs_and_returns_typed_result():
         assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
-@pytest.mark.slow
 @pytest.mark.system
 async def test_task_in_worker_process_can_read_its_id():
     async with shop:

@@ -124,7 +124,6 @@ def postgresql_here() -> None:
     possible(POSTGRESQL)
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.system
 @pytest.mark.usefixtures("postgresql_here")
@@ -188,7 +187,6 @@ async def test_run_command_stops_its_services_after_a_signal(number: signal.Sign
     assert not is_open(port)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("redis_here")
 def test_run_command_propagates_exit_code_and_reuses_existing_services() -> None:
     environment = {**os.environ, "FOGACTORS_TEST_REDIS_URL": "redis://elsewhere"}

@@ -311,7 +311,6 @@ async def test_usage_returns_to_zero_when_everything_has_expired(store, keyspace
 # -- Live data
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_new_idempotency_keys_are_rejected_and_existing_ones_kept(store, keyspace):
     accepted = await fill(lambda number: claim(store, number))
@@ -463,7 +462,6 @@ async def test_result_of_cancelled_flow_does_not_wait(store, keyspace):
     assert await offer(store, keyspace, [first]) == []
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("shrinks", [False, True])
 async def test_half_finished_gathers_finish_one_at_a_time(store, keyspace, shrinks):
@@ -603,7 +601,6 @@ async def test_hold_shorter_than_the_ttl_prevents_eviction(store, keyspace):
     assert await store.finished(["b-1"]) == ["b-1"]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("order", ["hold first", "record first", "hold, then batch"])
 async def test_held_result_neither_expires_nor_is_evicted(store, keyspace, order):
@@ -703,7 +700,6 @@ async def test_task_that_can_start_is_accepted_when_its_limit_overflows(store):
     assert await Holder(store).add(entry("waits", key="0"), entry("starts", key="new")) == [False, True]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_new_key_waits_while_the_rates_of_other_keys_use_the_share(store, keyspace):
     holder = Holder(store)

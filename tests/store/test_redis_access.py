@@ -236,7 +236,6 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
         assert allowed == MAY[role]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["tier-executor", "dlq-reaper"])
 async def test_role_may_choose_the_lead_flow(walled: AclRedis, role: str):
     async with redis.asyncio.from_url(walled.url) as raw, client(walled.url_of(role)) as store:
@@ -250,7 +249,6 @@ async def test_role_may_choose_the_lead_flow(walled: AclRedis, role: str):
             await store.record(replace(large, task_id="b-1.flow.1"), can_wait=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["submitter", "task-submitter", "operator", "task-worker"])
 async def test_role_may_resume_a_flow_that_the_worker_and_the_reaper_have_handled(walled: AclRedis, role: str):
     async with (
@@ -275,7 +273,6 @@ async def test_role_may_resume_a_flow_that_the_worker_and_the_reaper_have_handle
         await FlowStore(reaper).forget_resumed(step)
 
 
-@pytest.mark.slow
 async def test_missing_username_or_wrong_password_is_rejected(walled: AclRedis):
     for login in ("", f":{walled.password}@", "default:x@", "operator:wrong@"):
         async with client(f"redis://{login}127.0.0.1:{walled.port}/0") as store:
@@ -298,7 +295,6 @@ async def test_scripts_cannot_use_the_keys_of_other_roles(walled: AclRedis):
                 await raw.register_script("return redis.call('GET', ARGV[1])")(args=[key])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["tier-executor", "task-worker", "dlq-reaper", "submitter"])
 async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRedis, role):
     key, task_id = f"shop task args:{role}", f"{role}-1"
@@ -312,7 +308,6 @@ async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRe
         assert (await submitter.claim(key, "next", ttl_s=60)).task_id == "next"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("role", ["tier-executor", "task-worker", "dlq-reaper"])
 async def test_recording_role_can_mark_submission_as_finished(walled: AclRedis, role):
     start = AttemptStart(f"submission-{role}", 0, 1, "mine", 0, "n:a")

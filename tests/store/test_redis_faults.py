@@ -327,7 +327,6 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
         await all_work(store)
 
 
-@pytest.mark.slow
 async def test_wrong_password_is_rejected_immediately(server: RedisServer):
     for login in (":wrong@", "nobody:wrong@", ""):
         async with client(f"redis://{login}127.0.0.1:{server.port}/0") as store:

@@ -19,7 +19,6 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-@pytest.mark.slow
 async def test_script_writes_survive_restart() -> None:
     """Redis replays script writes as its default user, and skips them if that user lacks the permissions."""
     executor = User("worker1", ("tier-executor",), (), token_urlsafe(12))

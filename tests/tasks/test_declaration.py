@@ -181,7 +181,6 @@ async def test_reply_queue_is_bound_again_after_a_call_times_out():
         assert await client.call("shop.ping", {}) == "pong"
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_command_queue_is_bound_again():
     async with running_shop() as shop:

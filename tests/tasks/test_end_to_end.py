@@ -311,7 +311,6 @@ async def watch_beats(services: Services, node: str, handle) -> tuple[list, floa
 # -- 16: priorities
 
 
-@pytest.mark.slow
 @pytest.mark.also_up
 async def test_high_priority_task_overtakes_low_priority_backlog(services):
     async with running(services, default_registry, "tier-executor") as system:

@@ -33,7 +33,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 def test_large_reference_cycles_do_not_accumulate():
     # A new process has a small, known size, on which the threshold depends.
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, check=True, timeout=60)

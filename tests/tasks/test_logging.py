@@ -137,14 +137,12 @@ async def test_task_logs_have_same_content_in_text_format(shops: Shops):
     assert shop.worker.err.count("\nConnectionError: no bank\n") == 2
 
 
-@pytest.mark.slow
 async def test_log_level_setting_filters_task_logs(shops: Shops):
     shop = await shops.open(LOG__LEVEL="error")
     for task in ("in_loop", "in_process"):
         assert [line["message"] for line in shop.lines(await shop.run(task, "order-7"))] == ["later"]
 
 
-@pytest.mark.slow
 async def test_existing_logging_configuration_is_preserved(shops: Shops):
     shop = await shops.open('logging.basicConfig(level="INFO", format="mine: %(message)s")')
     for task in ("in_loop", "in_process"):
@@ -152,7 +150,6 @@ async def test_existing_logging_configuration_is_preserved(shops: Shops):
         assert f"mine: charging {task}" in shop.worker.err
 
 
-@pytest.mark.slow
 async def test_failure_traceback_is_logged_once(shops: Shops):
     """The first failure logs a retry and the last logs a permanent failure. Attempts in between are repeats."""
     shop = await shops.open()

@@ -352,7 +352,6 @@ async def test_timeout_of_a_waiting_flow_mentions_memory():
         raise timeout.value
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_submitting_an_oversized_flow_raises_and_fails_it():
     async with shop.testing() as fog:

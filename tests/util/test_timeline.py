@@ -203,7 +203,6 @@ def app(tmp_path: Path) -> App:
     return App(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step_s", [-2 * DAY, 2 * DAY])

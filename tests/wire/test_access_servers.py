@@ -239,7 +239,6 @@ async def test_restricted_users_can_cancel_pause_and_drain(fog: Fog, walled: Wal
     assert (await executor.wait()).code == 0
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux hides the memory of a process from its own account")
 async def test_process_task_cannot_read_executor_password(fog: Fog, walled: Walled):
     # Drop capabilities as a container does, because the tests may run as root, which can read every process.
@@ -250,7 +249,6 @@ async def test_process_task_cannot_read_executor_password(fog: Fog, walled: Wall
     assert (done.code, done.out.strip()) == (0, "[]"), f"{done} {executor}"
 
 
-@pytest.mark.slow
 async def test_admin_can_apply_and_diff_topology(fog: Fog, walled: Walled):
     boss = walled.as_("boss")
     assert (await fog.run("topology", "apply", **boss)).code == 0
@@ -432,7 +430,6 @@ async def double(number: int) -> int:
 """
 
 
-@pytest.mark.slow
 async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walled: Walled):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(FLOW.format(name=name))

@@ -55,7 +55,6 @@ def changed(old: str, new: str) -> str:
     return SCRIPT.replace(old, new)
 
 
-@pytest.mark.slow
 async def test_documented_script_submits_task_and_prints_result(fog):
     await executor(fog)
     result = await run(fog)

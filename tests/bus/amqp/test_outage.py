@@ -94,7 +94,6 @@ async def test_publish_on_dead_connection_times_out_without_leaking_memory(rabbi
         await send(it.bus, n, b"after")
 
 
-@pytest.mark.slow
 async def test_messages_beyond_in_flight_limit_are_all_confirmed(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         async with anyio.create_task_group() as tasks:

@@ -34,7 +34,6 @@ async def refused(url: str) -> str:
         return str(caught.value)
 
 
-@pytest.mark.slow
 async def test_bad_password_missing_vhost_and_denied_access_are_reported(rabbit: RabbitMQ):
     assert await refused(rabbit.amqp_url_for("nobody", "secret")) == Mentions("nobody", "password")
     text = await refused(rabbit.amqp_url.replace("%2Ffog", "%2Fnone"))
@@ -136,7 +135,6 @@ async def test_channel_error_fails_only_offending_publish(rabbit: RabbitMQ, n: N
         assert (await it.bus.inspect(n("q"))).ready >= 60
 
 
-@pytest.mark.slow
 async def test_buffered_messages_survive_channel_error(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         body, failed = bytes(100_000), list[FogError]()

@@ -237,7 +237,6 @@ def test_ensure_connection_fails_without_a_broker(idle: Shop, network: Network, 
         connection.ensure_connection(max_retries=1, interval_start=0)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*use of fork")
 def test_forked_process_does_not_trust_the_connection_of_its_parent(idle: Shop):
     with idle.code.app.connection() as connection:
@@ -257,7 +256,6 @@ def test_inspect_fails_if_the_broker_stops_responding(idle: Shop, network: Netwo
     network.portal.call(network.proxy.resume)
 
 
-@pytest.mark.slow
 def test_ensure_connection_fails_if_the_broker_is_frozen(idle: Shop, network: Network):
     idle.code.echo.delay(0)
     network.portal.call(network.proxy.stall)
@@ -275,7 +273,6 @@ def test_delay_fails_when_its_retries_are_exhausted(idle: Shop, network: Network
         idle.code.echo.apply_async([1], retry=retry)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("was_connected", [False, True])
 def test_delay_retries_until_the_broker_recovers(idle: Shop, network: Network, was_connected: bool):
     disconnect(idle, network, was_connected)

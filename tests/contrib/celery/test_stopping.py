@@ -54,7 +54,6 @@ def test_terminated_task_receives_the_exception_and_can_publish(shop: Shop, name
     until(lambda: shop.lines(f"{file}.cleanup") == [error])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGUSR1"])
 def test_terminated_task_neither_fails_nor_runs_again(shop: Shop, name: str):
     result, file = shop.hold(shop.code.hold_and_publish)
@@ -79,7 +78,6 @@ def test_terminate_runs_the_signal_handler_of_the_task(shop: Shop):
     assert shop.lines(f"{file}.cleanup") == [str(signal.SIGTERM)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGUSR2])
 def test_task_revoked_handler_receives_the_signal_number(shop: Shop, number: int):
     result, _ = shop.hold()
@@ -87,7 +85,6 @@ def test_task_revoked_handler_receives_the_signal_number(shop: Shop, number: int
     until(lambda: shop.lines(f"{result.id}.signum") == [str(number)])
 
 
-@pytest.mark.slow
 def test_terminated_task_keeps_its_slot_during_cleanup(shop: Shop):
     result, file = shop.hold(shop.code.hold_twice)
     following = shop.code.note.delay("order", "next task")

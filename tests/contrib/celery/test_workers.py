@@ -330,7 +330,6 @@ def test_revoking_a_stamp_spares_another_task_with_the_same_id(shop: Shop):
     assert not shop.lines("stamped")
 
 
-@pytest.mark.slow
 def test_revoke_lets_a_running_task_finish(shop: Shop):
     result, name = shop.hold()
     result.revoke()

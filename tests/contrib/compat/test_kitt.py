@@ -113,7 +113,6 @@ def test_example_runs_in_one_process():
     see_audited(lines)
 
 
-@pytest.mark.slow
 def test_delayed_messages_are_delivered():
     lines = kitt(**SOON)
     assert SAID | {AGAIN} <= set(lines)

@@ -63,7 +63,6 @@ class Gate:
 # -- from submit to result
 
 
-@pytest.mark.slow_on_servers
 async def test_worker_runs_task_and_returns_result(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as worker:
         seen = Got()
@@ -499,7 +498,6 @@ async def test_non_python_task_needs_only_required_fields(open_backend: OpenBack
 # -- invalid usage
 
 
-@pytest.mark.slow_on_servers
 async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), max_body=800) as queue:
         for priority in (-1, 11, 2.5):

@@ -359,7 +359,6 @@ async def test_stop_waits_up_to_drain_timeout():
 # -- logging
 
 
-@pytest.mark.slow_on_servers
 @pytest.mark.asyncio
 async def test_task_retries_and_failures_are_logged_by_default(
     open_backend: OpenBackend, caplog: pytest.LogCaptureFixture

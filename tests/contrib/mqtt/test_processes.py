@@ -47,7 +47,6 @@ async def test_readings_survive_kills_of_the_site(site: SensorSite, topic: str):
     assert set(saved) == set(range(total))
 
 
-@pytest.mark.slow
 async def test_qos_0_burst_arrives_without_loss(site: SensorSite, mosquitto: Mosquitto):
     site.install(mosquitto.url)
     site.up()

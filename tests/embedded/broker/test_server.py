@@ -332,7 +332,6 @@ def login() -> list[bytes]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.system
 async def test_stalled_consumer_uses_bounded_memory():
     async with served() as port:

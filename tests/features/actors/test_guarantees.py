@@ -402,7 +402,6 @@ async def test_handoffs_do_not_shorten_the_wait_for_a_method(open_system, shop):
         assert time.monotonic() - started > 1.9
 
 
-@pytest.mark.slow
 async def test_full_mailbox_rejects_programs_but_not_actors(open_system, shop):
     Log = define_log(shop, on="absent")
 
@@ -449,7 +448,6 @@ async def test_actors_continue_without_the_broker_and_their_events_wait(open_sys
         assert seen == [1, 2, 3]
 
 
-@pytest.mark.slow
 async def test_tell_works_without_the_store_and_keeps_its_order(open_system, shop):
     Log = define_log(shop)
     async with open_system() as system, system.worker(shop):
@@ -482,7 +480,6 @@ async def test_tell_fails_without_broker_and_store_and_can_be_repeated(open_syst
         assert await Log.ref("a").ask(Log.read) == [1, 2]
 
 
-@pytest.mark.slow
 async def test_running_turn_survives_a_store_outage(open_system, shop):
     runs, resume = [], asyncio.Event()
 

@@ -29,7 +29,6 @@ def define_slow(service: Service, **options):
     return Slow, started, gate
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize(("options", "limit"), [({}, 256), ({"concurrency": 3}, 3)])
 async def test_full_class_does_not_delay_other_classes(shop, options, limit):

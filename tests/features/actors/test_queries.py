@@ -152,7 +152,6 @@ async def test_listing_misses_no_key_while_actors_are_deleted(shop):
     assert (seen, pages) == (keys, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.system
 async def test_query_needs_no_worker(open_system, shop):
     Counter = define_counter(shop)

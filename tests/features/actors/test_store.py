@@ -155,7 +155,6 @@ async def test_record_of_a_sender_counts_toward_the_budget_once(store):
     assert (await store.budget.usage()).kinds["idempotency_keys"] == actors.SENDER_BYTES
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_one_step_makes_thousands_of_actors_ready_in_order(store):
     await ActorStore(store).post(batch(1))

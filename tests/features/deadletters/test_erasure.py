@@ -72,7 +72,6 @@ async def test_reaper_erases_a_purged_body_from_rabbitmq(fog):
     await eventually(can_export, "the new offsets", timeout=60)
 
 
-@pytest.mark.slow
 @pytest.mark.services
 async def test_apply_replaces_old_policies_and_keeps_messages(fog):
     services = fog.services

@@ -100,7 +100,6 @@ async def test_delayed_steps_wait_in_the_store_beyond_one_window():
         assert fog.ready("retry.1024") <= WINDOW
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_steps_that_await_flows_do_not_deadlock():
     async with site.testing(timings=SMALL):

@@ -376,7 +376,6 @@ def breaking():
     raise OSError("no more rows")
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.real_time
 @pytest.mark.parametrize("is_blocking", [False, True])
@@ -390,7 +389,6 @@ async def test_generator_error_propagates_and_fails_flow(is_blocking):
             await shop.flow(key.removeprefix("fog:flow:")).result(30)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_flow_fails_when_submitter_stops_midway():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):

@@ -109,7 +109,6 @@ async def test_handler_runs_if_the_flow_exceeds_its_memory_limit():
     assert [(each.step_id, each.error.type) for each in failures] == [(None, "StoreFull")]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_handler_runs_if_the_submission_fails():
     async with shop.testing() as fog:

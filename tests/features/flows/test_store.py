@@ -211,7 +211,6 @@ async def test_restored_flow_does_not_reuse_the_numbers_of_returned_steps(store)
     )
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_returned_flows_can_be_nested_deeply(store):
     await FlowStore(store).add(HEAD, [step(1, slot=END)], 60)

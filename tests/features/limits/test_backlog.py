@@ -27,7 +27,6 @@ async def wait_for_announcement(fog, task):
     await eventually(lambda: fog.store.execute("HEXISTS", OWNERS, f" {task.name}"), "the announcement")
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.real_time
 @pytest.mark.parametrize("limit", [{"at_once": 1}, {"rate": "1/h"}, {"rate": "1/h", "per": "order.customer"}])
@@ -184,7 +183,6 @@ async def test_reaper_measures_the_backlog():
         await shop.finish(handles)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_backlog_of_twice_the_share_finishes_and_no_key_starves():
     shop = Shop(at_once=1, per="order.customer")

@@ -104,7 +104,6 @@ async def test_executors_share_and_saturate_rate():
     assert starts[-1] - starts[0] == pytest.approx(80 / 50, abs=0.3)  # the first tasks start in a short burst
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.real_time
 async def test_short_tasks_start_in_order_without_delay_or_polling():

@@ -37,7 +37,6 @@ async def bus_at(backend: Backend, source: str = "shop", **options: Any) -> Asyn
 # -- routing
 
 
-@pytest.mark.slow_on_servers
 async def test_each_group_receives_every_event_once(open_backend: OpenBackend):
     async with (
         open_backend() as backend,

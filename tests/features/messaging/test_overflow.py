@@ -116,7 +116,6 @@ async def test_overflow_on_rabbitmq_becomes_dead_letters(fog):
     assert (removed.code, removed.out) == (0, f"removed {QUEUE} with 10 events\n")
 
 
-@pytest.mark.slow
 @pytest.mark.services
 async def test_own_event_waits_for_the_first_worker(services):
     shop = Service("shop", url=services.amqp_url, store=services.redis_url)

@@ -107,7 +107,6 @@ async def lies_there(session: Session, queue: str, count: int) -> bool:
     return (info.ready, info.consumers) == (count, 0)
 
 
-@pytest.mark.slow_on_servers
 async def test_children_restart_with_the_connection(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, got, queue = EventRecorder(session.events), Got(), await bound(session)

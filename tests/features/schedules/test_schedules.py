@@ -358,7 +358,6 @@ async def test_unpublishable_run_is_reported_then_submitted_after_schedule_is_fi
         assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_workers_restore_schedules_after_store_data_loss():
     async with Shop().testing() as fog:
@@ -440,7 +439,6 @@ async def test_rollback_restores_old_definition():
         assert submitted(fog) == ["01:00"]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_removed_schedule_stops_when_last_old_worker_exits():
     shop = Shop(overlap="allow")

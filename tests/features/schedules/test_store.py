@@ -69,7 +69,6 @@ async def test_upcoming_schedules_are_listed_per_service_in_wake_time_order(stor
     assert await ScheduleStore(store).upcoming("shop", at + 2, 1) == [(at, "shop/b")]
 
 
-@pytest.mark.slow_on_servers
 async def test_schedule_ids_are_paginated(store):
     for each in ("b/a", "a/b", "a/a"):
         await ScheduleStore(store).swap(each, "", stored(each, "a"))

@@ -95,7 +95,6 @@ async def test_delay_grows_while_task_is_requeued_repeatedly():
         await eventually(is_delayed_longer, "a longer delay", 30)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.virtual_time
 async def test_backlog_stays_in_the_broker_during_an_outage():

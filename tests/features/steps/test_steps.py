@@ -132,7 +132,6 @@ async def test_step_waits_for_store_without_rerunning():
     assert charged == [7]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_step_releases_its_slot_while_it_waits_for_store(in_thread):

@@ -63,7 +63,6 @@ def test_rebuild_never_discards_a_needed_copy_during_formation(pauses):
     assert (found.violations, found.stuck) == ({}, [])
 
 
-@pytest.mark.slow
 @PAUSES
 def test_rebuild_never_discards_a_needed_copy_if_two_nodes_are_damaged(pauses):
     found = explore(healthy(), ("damage",), 2, pauses=pauses)

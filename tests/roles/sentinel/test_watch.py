@@ -284,7 +284,6 @@ async def test_booting_peer_is_not_queried(tmp_path, amqp_port):
         assert [call for call in await wait_for_polls(here) if C in call] == []
 
 
-@pytest.mark.slow
 async def test_new_master_imports_definitions_after_missing_node_returns(tmp_path, amqp_port):
     async with with_booting_peer(tmp_path, amqp_port) as (here, recorder):
         await wait_for_polls(here)

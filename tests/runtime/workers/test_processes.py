@@ -230,7 +230,6 @@ async def test_concurrency_holds_for_all_processes_together(app: App):
     assert (len({run[0] for run in runs}), peak(runs, [1] * 24)) == (2, 3)
 
 
-@pytest.mark.slow
 async def test_worker_runs_on_python_without_memfd_create(app: App):
     (app.fog.folder / "sitecustomize.py").write_text("import os\nvars(os).pop('memfd_create', None)")
     worker = app.fog.start("worker", "app:app", "--processes", "1", via=("env", f"PYTHONPATH={app.fog.folder}"))

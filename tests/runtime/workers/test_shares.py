@@ -110,7 +110,6 @@ class Machine:
         raise AssertionError("the processes exchange messages forever")
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_every_task_runs_without_exceeding_the_machine(count):

@@ -178,14 +178,12 @@ def test_waiting_request_does_not_block_other_greenlets(site: Site, name: str):
         waiting.result()
 
 
-@pytest.mark.slow
 def test_uwsgi_master_has_no_background_thread(site: Site):
     server = site.start(SERVERS["uwsgi-master"])
     assert site.get("/subscribe") == [Mentions("subscribe()", "--lazy-apps"), "subscribed"]
     assert psutil.Process(server.process.pid).num_threads() == 1
 
 
-@pytest.mark.slow
 def test_loop_greenlet_does_not_run_in_forked_child(site: Site):
     output = site.run(
         """
@@ -214,7 +212,6 @@ def test_loop_greenlet_does_not_run_in_forked_child(site: Site):
     assert "Traceback" not in output
 
 
-@pytest.mark.slow
 def test_event_loop_in_another_greenlet_does_not_affect_background_loop(site: Site):
     site.run(
         """
@@ -250,7 +247,6 @@ def test_event_loop_in_another_greenlet_does_not_affect_background_loop(site: Si
     )
 
 
-@pytest.mark.slow
 def test_gevent_can_patch_after_first_use(site: Site):
     output = site.run(
         """

@@ -158,7 +158,6 @@ async def test_thread_call_abandoned_before_start_never_runs():
     assert tasks.runs["late"] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.system
 async def test_task_that_kills_its_process_fails_after_four_deliveries():
     async with fog() as system:

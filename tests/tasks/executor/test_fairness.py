@@ -73,7 +73,6 @@ async def test_queued_heavy_tasks_do_not_block_light_tasks():
         await system.wait_idle("heavy")
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 def test_prefetch_is_large_for_short_tasks_only():
     """Use virtual time, because the prefetch depends on the measured throughput."""

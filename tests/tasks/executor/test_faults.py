@@ -121,7 +121,6 @@ async def test_task_reruns_after_worker_process_is_killed(tmp_path):
         await nothing_in_hand(system)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("seed", range(3))
 async def test_each_task_finishes_once_under_random_faults(seed):

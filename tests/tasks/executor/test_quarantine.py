@@ -100,7 +100,6 @@ async def test_quarantine_continues_during_store_outage_unless_worker_is_last():
         fog.store.unavailable = False
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_quarantine_never_stops_last_worker_of_a_queue():
     async with fleet("heavy") as scene:

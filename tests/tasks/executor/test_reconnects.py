@@ -107,7 +107,6 @@ async def test_task_that_must_register_waits_for_the_store():
         tasks.gate("a").set()
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("store_is_down", [False, True])
 @virtual
@@ -218,7 +217,6 @@ async def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
         system.broker.faults.up()
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_cancellation_during_broker_outage_survives_later_store_outage():

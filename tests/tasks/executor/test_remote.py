@@ -48,7 +48,6 @@ async def duration_of(count: int, seconds: float) -> float:
     return max(finished) - min(finished)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.parametrize("seconds", [0.05, 0.4])
 @virtual

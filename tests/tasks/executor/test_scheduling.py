@@ -148,7 +148,6 @@ async def test_returned_task_keeps_its_message_priority_before_rabbitmq_4_3():
         assert (decode(copy.body, TaskMessage).hops, copy.priority) == (3, 7)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_large_task_is_not_starved_before_rabbitmq_4_3():
@@ -177,7 +176,6 @@ async def test_task_blocked_by_stuck_thread_does_not_block_other_tasks():
 # -- order
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_long_tasks_start_in_order_after_short_tasks_have_raised_prefetch():

@@ -45,7 +45,6 @@ async def test_redelivery_of_a_replaced_task_is_a_duplicate():
         assert (len(system.recorder.of(TaskStarted)), len(system.dead_letters)) == (1, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @virtual
 async def test_results_are_batched_only_if_the_task_may_rerun(monkeypatch):

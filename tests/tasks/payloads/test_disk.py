@@ -60,7 +60,6 @@ async def test_cache_does_not_use_the_reserve(tmp_path, monkeypatch):
         os.fspath(in_use)
 
 
-@pytest.mark.slow
 async def test_downloads_leave_space_for_running_tasks(service, measure, tmp_path, monkeypatch):
     async with service.testing(skip_delays=False):
         handles = [await measure.options(delay_s=2).submit(photo(1, seed), 1) for seed in range(12)]
@@ -76,7 +75,6 @@ async def test_tasks_take_turns_to_copy_a_shared_input(service, measure, tmp_pat
         assert await service.results(handles, 300) == [MIB] * 8
 
 
-@pytest.mark.slow
 async def test_limited_tasks_do_not_fill_the_disk(service, tmp_path, monkeypatch):
     @service.task(rate="1/10s")
     async def measure(photo: File) -> int:
@@ -89,7 +87,6 @@ async def test_limited_tasks_do_not_fill_the_disk(service, tmp_path, monkeypatch
         assert await service.results(handles, 300) == [MIB] * 7
 
 
-@pytest.mark.slow
 async def test_inputs_that_cannot_fit_together_fail_the_task(service, tmp_path, monkeypatch):
     @service.task
     async def compare(left: File, right: File) -> None: ...

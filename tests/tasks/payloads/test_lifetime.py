@@ -82,7 +82,6 @@ async def test_argument_of_a_duplicate_is_deleted(service, measure):
         assert is_empty(fog)
 
 
-@pytest.mark.slow
 async def test_shared_argument_outlives_the_first_task(service, measure):
     async with service.testing(**LATER):
         later = await measure.options(delay_s=1000).submit(data(2))
@@ -92,7 +91,6 @@ async def test_shared_argument_outlives_the_first_task(service, measure):
         assert await later.result(2000) == 2 * MIB
 
 
-@pytest.mark.slow
 async def test_delay_does_not_count_toward_the_maximum_age(service, measure):
     async with service.testing(settings=settings(max_age_s=100), **LATER):
         handle = await measure.options(delay_s=600).submit(data(2))
@@ -101,7 +99,6 @@ async def test_delay_does_not_count_toward_the_maximum_age(service, measure):
         assert await handle.result(600) == 2 * MIB
 
 
-@pytest.mark.slow
 async def test_retries_may_outlast_the_maximum_age(service):
     @service.task(retry=RetryPolicy(attempts=3, first_s=256, max_s=256, jitter=False))
     async def flaky(blob: bytes, ctx: Context = Context()) -> int:
@@ -123,7 +120,6 @@ async def test_undelivered_task_keeps_its_argument_for_the_maximum_age(service, 
         assert is_empty(fog)
 
 
-@pytest.mark.slow
 async def test_result_keeps_its_payload_until_it_expires(service, render):
     async with service.testing(**SHORT) as fog:
         handle = await render.options(result_ttl=1000).submit(1)
@@ -134,7 +130,6 @@ async def test_result_keeps_its_payload_until_it_expires(service, render):
         assert is_empty(fog)
 
 
-@pytest.mark.slow
 async def test_dead_letter_keeps_its_argument_for_a_replay(service, measure):
     async with service.testing(**SHORT) as fog:
         await (handle := await measure.submit(data(2), True)).outcome(30)
@@ -164,7 +159,6 @@ async def test_argument_expires_with_its_dead_letter(service, measure):
         assert is_empty(fog)
 
 
-@pytest.mark.slow
 async def test_failed_flow_keeps_its_payloads_until_it_is_resumed(service, render, measure):
     @service.task
     async def add(size: int, blob: bytes) -> int:
@@ -182,7 +176,6 @@ async def test_failed_flow_keeps_its_payloads_until_it_is_resumed(service, rende
         assert is_empty(fog)
 
 
-@pytest.mark.slow
 async def test_step_result_is_deleted_after_its_task(service):
     async def draw() -> bytes:
         return data(1)
@@ -219,7 +212,6 @@ async def test_call_releases_its_payloads_before_its_timeout(service):
         assert is_empty(fog)
 
 
-@pytest.mark.slow
 async def test_abandoned_upload_is_deleted(service, measure, monkeypatch):
     async def write(self, copy, number, rest, part):
         await original(self, copy, number, rest, part)
@@ -240,7 +232,6 @@ async def test_abandoned_upload_is_deleted(service, measure, monkeypatch):
 SMALL = {"settings": settings(memory_mb=32), **LATER}
 
 
-@pytest.mark.slow
 async def test_submissions_wait_for_memory(service):
     peak = 0
 
@@ -266,7 +257,6 @@ async def test_submission_fails_if_memory_stays_short(service, measure):
         assert stored_bytes(fog) > 4 * MIB
 
 
-@pytest.mark.slow
 async def test_results_fit_even_if_arguments_fill_their_share(service):
     @service.task
     async def reverse(blob: bytes) -> bytes:
@@ -285,7 +275,6 @@ async def test_events_cannot_use_the_memory_of_tasks(service, measure):
         assert await (await measure.submit(data(3))).result(30) == 3 * MIB
 
 
-@pytest.mark.slow
 async def test_upload_is_rejected_instead_of_evicting_a_dead_letter(service, measure):
     async with service.testing(**SMALL) as fog:
         await (failed := await measure.submit(data(5, 1), True)).outcome(30)
@@ -324,14 +313,12 @@ async def test_evicted_result_is_reported_as_expired(service, render):
             await handles[0].result(5)
 
 
-@pytest.mark.slow
 async def test_flow_whose_results_cannot_fit_fails_with_advice(service, render):
     async with service.testing(**SMALL):
         with pytest.raises(TaskFailed, match=r"\[payloads\] url"):
             await (await gather(render.call(5, seed) for seed in range(3)).submit()).result(600)
 
 
-@pytest.mark.slow
 async def test_event_dead_letter_outlives_the_maximum_age(service):
     @service.on("camera.frame", retry=0)
     async def on_frame(event: Event[bytes]) -> None:
@@ -365,7 +352,6 @@ async def test_task_that_the_broker_rejects_does_not_keep_its_argument(service, 
         assert not parts(fog)
 
 
-@pytest.mark.slow
 async def test_unused_error_handler_does_not_keep_its_argument(service, measure):
     @service.task
     async def alert(failure: FlowFailure, blob: bytes) -> None: ...
@@ -376,7 +362,6 @@ async def test_unused_error_handler_does_not_keep_its_argument(service, measure)
         assert not parts(fog)
 
 
-@pytest.mark.slow
 async def test_dead_letter_keeps_its_argument_when_its_id_is_reused(service, measure):
     async with service.testing(result_ttl_s=200) as fog:
         await (await measure.options(id="nightly").submit(data(2), fails=True)).outcome(3000)
@@ -386,7 +371,6 @@ async def test_dead_letter_keeps_its_argument_when_its_id_is_reused(service, mea
         assert stored_bytes(fog) > 2 * MIB
 
 
-@pytest.mark.slow
 async def test_results_that_become_arguments_leave_space_for_new_results(service, render, measure):
     async with service.testing(settings=settings(memory_mb=32), **LATER):
         first, second = [await (await render.submit(4, seed)).result(30) for seed in range(2)]
@@ -395,7 +379,6 @@ async def test_results_that_become_arguments_leave_space_for_new_results(service
             await measure.options(delay_s=1000).submit(second)
 
 
-@pytest.mark.slow
 async def test_prepared_call_keeps_its_argument_in_the_cache(service, measure):
     async with service.testing(settings=settings(cache_mb=8)):
         first, second = measure.call(data(2, 99)), measure.call(data(2, 99))

@@ -125,7 +125,6 @@ async def test_child_process_sends_and_receives_payloads(app):
     assert frame.read_bytes() == data(0.5)
 
 
-@pytest.mark.slow
 @pytest.mark.also_up
 async def test_blocking_client_reports_progress(app):
     def run() -> File:

@@ -78,7 +78,6 @@ async def test_worker_repeats_only_the_upload(service, app, uploads, producer, e
     assert app.runs == [1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("producer", PRODUCERS)
 async def test_task_fails_once_the_budget_is_used_up(service, app, producer):
     async with service.testing():
@@ -111,7 +110,6 @@ async def test_waiting_upload_does_not_block_other_tasks(service, app, producer)
         assert await (await app.echo.submit(b"small")).result(10) == b"small"
 
 
-@pytest.mark.slow
 async def test_worker_stops_producing_results_that_it_cannot_store(service, app):
     async with service.testing(**ONE_SLOT):
         await service.submit_many(app.work["result"].call() for _ in range(2 * MAX_WAITING_UPLOADS))

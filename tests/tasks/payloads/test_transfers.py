@@ -158,7 +158,6 @@ async def test_transfers_report_progress(service):
     assert {(each.name, each.size) for each in reports} == {("video.mp4", 2.5 * MIB)}
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_gather_uploads_and_downloads_a_shared_value_once(service, downloads):
     @service.task
@@ -214,7 +213,6 @@ async def test_returned_flow_may_have_large_arguments(service, reverse):
         assert await (await split.submit()).result(30) == [data(2, 1)[::-1], data(2, 2)[::-1]]
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_flow_survives_an_upload_that_outlasts_its_lease(service, reverse, monkeypatch):
     async def write(*args):
@@ -363,7 +361,6 @@ async def test_worker_leaves_most_downloads_in_the_broker(service, reverse, down
         assert (await fog.load()).waiting <= 3
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_cancellation_stops_a_download(service, reverse, downloads):
     downloads.delay_s = 100
@@ -386,7 +383,6 @@ async def test_cache_stays_within_its_budget(service, reverse):
 # -- failures
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_outage_uses_no_attempt_and_the_download_resumes(service, reverse, downloads):
     downloads.error = StoreUnavailable("the store is restarting")
@@ -475,7 +471,6 @@ async def test_event_with_a_missing_payload_produces_a_dead_letter(service, down
         assert fog.dead_letters[0].error.type == "PayloadLost"
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 async def test_event_waits_for_the_store_without_using_an_attempt(service, downloads):
     attempts = []

@@ -36,7 +36,6 @@ documents = st.recursive(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.expensive
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @settings(suppress_health_check=list(HealthCheck))

@@ -32,7 +32,6 @@ def fog(fog, monkeypatch):
 # -- 5: a task that kills its process
 
 
-@pytest.mark.slow
 async def test_repeatedly_killed_task_fails_as_worker_lost_while_others_run(fog, tmp_path):
     note = tmp_path / "note"
     await fog.role("dlq-reaper")

@@ -48,7 +48,6 @@ async def run(pool: ProcessPool, task: TaskDef[..., Any], *, memory_mb: int | No
     return msgspec.json.decode(outcome.value)
 
 
-@pytest.mark.slow
 @both_loops
 async def test_running_task_is_killed_when_it_exceeds_limit() -> None:
     async with ProcessPool(1) as pool:
@@ -82,7 +81,6 @@ async def test_subprocesses_count_toward_limit_and_are_killed(tmp_path: Path, ow
         await eventually(lambda pid=pid: dead(pid), timeout=5)
 
 
-@pytest.mark.slow
 async def test_shared_memory_counts_once() -> None:
     """There are four resident sets of 128 MiB, but only one block of memory."""
     async with ProcessPool(1) as pool:
@@ -117,7 +115,6 @@ async def test_task_keeps_its_cache_between_runs() -> None:
         assert await run(pool, tasks.cache, memory_mb=limit, mb=100) == first
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("processes", "reserved_mb", "is_kept"),
     [
@@ -160,7 +157,6 @@ async def test_memory_used_by_imports_does_not_cause_process_to_be_replaced(
     assert len(pids) == 1
 
 
-@pytest.mark.slow
 @both_loops
 async def test_reply_during_memory_check_is_not_lost() -> None:
     async with ProcessPool(1, timings=Timings(memory_check_min_s=0.0002, memory_check_max_s=0.0002)) as pool:
@@ -168,7 +164,6 @@ async def test_reply_during_memory_check_is_not_lost() -> None:
             assert await run(pool, tasks.eat, memory_mb=1024, mb=size % 3) == size % 3
 
 
-@pytest.mark.slow
 async def test_short_and_unlimited_jobs_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[float] = []
     look = memory.MemoryWatch._check

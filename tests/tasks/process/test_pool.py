@@ -256,7 +256,6 @@ async def test_forked_process_cannot_reply_for_task() -> None:
         assert await value(pool, "add", a=1) == 3
 
 
-@pytest.mark.slow
 @both_loops
 async def test_process_killed_during_task_counts_as_crash(tmp_path: Path) -> None:
     note = tmp_path / "note"
@@ -271,7 +270,6 @@ async def test_process_killed_during_task_counts_as_crash(tmp_path: Path) -> Non
             await run(pool, "stay", note=note.as_posix())
 
 
-@pytest.mark.slow
 @both_loops
 @pytest.mark.parametrize("recent_s", [0.0, 3600.0], ids=["long idle", "just used"])
 async def test_process_killed_while_idle_fails_no_task(recent_s: float) -> None:
@@ -282,7 +280,6 @@ async def test_process_killed_while_idle_fails_no_task(recent_s: float) -> None:
         assert await value(pool, "pid") != before
 
 
-@pytest.mark.slow
 @both_loops
 async def test_time_limit_kills_task_and_subprocesses(tmp_path: Path) -> None:
     note = tmp_path / "note"
@@ -309,7 +306,6 @@ async def test_cancel_kills_task_and_subprocesses(tmp_path: Path) -> None:
         assert pool.pids() == ()
 
 
-@pytest.mark.slow
 async def test_sigterm_is_ignored_by_task_but_not_its_subprocesses() -> None:
     async with ProcessPool(1) as pool:
         assert await value(pool, "terminate_everything") == [-signal.SIGTERM, -signal.SIGTERM]
@@ -396,7 +392,6 @@ async def test_process_startup_failure_raises(
 # -- the pool
 
 
-@pytest.mark.slow
 @both_loops
 async def test_pool_never_exceeds_its_size(tmp_path: Path) -> None:
     seen: list[int] = []
@@ -582,7 +577,6 @@ def release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "release.py"
 
 
-@pytest.mark.slow
 async def test_task_may_enter_its_scratch_directory(release: Path):
     async with ProcessPool(1) as pool:
         for _ in range(2):

@@ -43,7 +43,6 @@ def test_passing_both_url_and_rabbitmq_url_raises_type_error():
         EventBus("memory://", rabbitmq_url="memory://")
 
 
-@pytest.mark.slow_on_servers
 def test_handler_receives_task_with_legacy_attributes(backend, name):
     with TaskQueue(rabbitmq_url=backend.url, queue_name=name) as queue:
         task_id = queue.submit("work", {"n": 1}, 7, 2, timeout_seconds=50)

@@ -31,7 +31,6 @@ def bus_at(backend: BlockingBackend, source: str = "shop", **options: Any) -> It
         yield bus
 
 
-@pytest.mark.slow_on_servers
 def test_bus_connects_delivers_published_event_and_disconnects(backend: BlockingBackend):
     s, heard = word(), Heard()
     bus = EventBus(backend.url, source="fabrication-service")
@@ -269,7 +268,6 @@ def test_failing_event_is_retried_without_blocking_others(backend: BlockingBacke
         assert (subscription.stats.handled, subscription.stats.retried) == (1, 1)
 
 
-@pytest.mark.slow_on_servers
 def test_events_dropped_by_a_slow_group_are_counted(backend: BlockingBackend):
     with bus_at(backend, max_length=20, depth_poll_s=0.05) as bus:
         s, heard, go = word(), Heard(), threading.Event()

@@ -90,7 +90,6 @@ def no_exchange(kind: str, url: str, exchange: str) -> None:
                 server.start()
 
 
-@pytest.mark.slow_on_servers
 @pytest.mark.parametrize("kind", ["events", "tasks", "caller", "server"])
 def test_missing_exchange_error_suggests_command(backend: BlockingBackend, kind: str):
     exchange = f"{word()}.nowhere"

@@ -233,7 +233,6 @@ def test_signal_lets_handler_finish_and_leaves_remaining_events_queued(
         assert [event.data for event in heard.wait(2)] == [1, 2]
 
 
-@pytest.mark.slow
 def test_signal_stops_program_during_outage(rabbit: BlockingBackend, programs: Programs):
     program = programs.start(CONSUMER, f"{word()}.#", RABBITMQ_URL=rabbit.url)
     program.until("ready")
@@ -270,7 +269,6 @@ def test_connection_failure_exits_with_one_line_error(
     assert says in program.said
 
 
-@pytest.mark.slow
 def test_broker_url_is_read_from_environment(services: Services, programs: Programs):
     user, _, rest = services.amqp_url.removeprefix("amqp://").rpartition("@")
     name, _, password = user.partition(":")

@@ -37,7 +37,6 @@ def run(programs: Programs, text: str) -> None:
     assert program.end() == 0, program.said
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("in_memory")
 def test_in_process_service_works_in_parent_and_child(programs: Programs):
     run(programs, "use_service(); in_fork(use_service); use_service()")

@@ -167,7 +167,6 @@ def test_guide_example_queues_task_until_worker_starts(guide: Guide):
     stop(worker)
 
 
-@pytest.mark.slow
 def test_guide_example_calls_server_and_prints_reply(guide: Guide):
     server = guide.start(SERVE)
     server.until("ready")

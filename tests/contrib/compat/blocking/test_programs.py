@@ -124,7 +124,6 @@ def test_exit_waits_at_most_ten_seconds_for_hung_handler(programs: Programs):
     assert "done" not in started.lines
 
 
-@pytest.mark.slow
 def test_program_without_disconnect_exits_after_handlers_finish(programs: Programs):
     started = programs.start(
         """
@@ -203,7 +202,6 @@ def test_forked_process_uses_separate_connection(programs: Programs):
     assert started.lines == ["child", "parent"]
 
 
-@pytest.mark.slow
 def test_process_forked_by_handler_can_be_stopped_by_signals(programs: Programs):
     started = programs.start(
         """

@@ -56,7 +56,6 @@ def echo(request: Any) -> Any:
     return request
 
 
-@pytest.mark.slow_on_servers
 def test_call_returns_reply(backend: BlockingBackend):
     def add(request: dict[str, int]) -> dict[str, int]:
         return {"result": request["a"] + request["b"]}

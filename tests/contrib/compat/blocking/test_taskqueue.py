@@ -63,7 +63,6 @@ def working(
         thread.end()
 
 
-@pytest.mark.slow_on_servers
 def test_handler_receives_task_and_returns_result(backend: BlockingBackend):
     heard = Heard()
 
@@ -406,7 +405,6 @@ def test_submitting_and_working_continue_after_a_lost_connection(backend: Blocki
     assert set(heard.all) == {0, 1, 2, 3}
 
 
-@pytest.mark.slow_on_servers
 def test_submit_fails_and_worker_can_be_stopped_during_outage(backend: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
     with TaskQueue(backend.url, name, store=backend.store, publish_timeout_s=2) as queue:
