@@ -1,5 +1,6 @@
 """The base class for test servers, which manages their directory, ports and lifecycle."""
 
+import atexit
 import os
 import random
 import signal
@@ -25,7 +26,6 @@ from tests.services.state import Record, new_folder, remove, sweep
 # These ports are below the kernel's ephemeral range. Otherwise, a client that keeps reconnecting to a stopped server
 # could be assigned the server's port, connect to itself, and prevent the server from restarting.
 _PORTS = range(20_000, 32_000, 10)
-_marks: list[socket.socket] = []
 _BOOT_S = 120
 _POLL_S = 0.01
 _READY_POLL_S = 0.05  # Faster polling would distort the tests' measurements.
@@ -265,7 +265,7 @@ def free_ports() -> int:
         except OSError:
             mark.close()
             continue
-        _marks.append(mark)
+        atexit.register(mark.close)
         return base
     raise ServiceFailed(f"no free ports between {_PORTS.start} and {_PORTS.stop}")
 
