@@ -42,7 +42,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture(autouse=True, scope="module")
 def small_heap():
-    """Exclude what each module leaves behind from garbage collection too. Otherwise, the pauses grow to seconds."""
+    """Exclude what each module leaves behind from garbage collection too, so that later collections scan less."""
     yield
     gc.collect()
     gc.freeze()

@@ -76,7 +76,7 @@ class RequestTimeout:
 
     @property
     def was_blocked(self) -> bool:
-        """Whether the event loop has been blocked since this timeout started."""
+        """Return whether the event loop has been blocked since this timeout started."""
         return self._lag_s > 0
 
     def restart(self, delay_s: float = 0.0) -> None:
