@@ -242,6 +242,8 @@ class ConsoleApp:
                     values = self._values(request, page_values)
                 except FogError, HTTPException:
                     return  # The browser marks the page as out of date and reconnects.
+                if not values["user"]:  # The session ended while the page was being read.
+                    return
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
                 # Scale the delay so that the console spends at most 20% of its time on an expensive search.
                 with anyio.move_on_after(max(UPDATE_S, 4 * (loop_time() - started_at))):
