@@ -27,7 +27,7 @@ from fogactors.tasks.run.interception import relayed
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW
-from fogactors.wire.messages import ActorMessage, ActorReply, RpcReply, RpcRequest
+from fogactors.wire.messages import ActorMessage, ActorReply, RpcReply, RpcRequest, TaskMessage
 from fogactors.wire.operations import CallRequest, Operation
 from fogactors.wire.work import actor_queue, work_topology
 lazy from fogactors.features.history.index import TaskFilter
@@ -92,8 +92,10 @@ class SiteClient(RelayClient, LocalClient):
     async def _forward_flow(self, outline: FlowOutline) -> None:
         """Add a flow to the backlog, as a task that has the flow's ID and contains its nodes."""
         args = Raw(json.encode({"nodes": outline.nodes}))
+        priorities = {decode(bytes(node.task), TaskMessage).priority for node in outline.nodes if node.name}
+        priority = priorities.pop() if len(priorities) == 1 else "normal"
         with relayed((outline.headers, outline.traceparent)):
-            await self.submitter.submit_raw(outline.name, args, task_id=outline.id)
+            await self.submitter.submit_raw(outline.name, args, task_id=outline.id, priority=priority)
 
     async def flow_results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         # The gateway adds the results of a gather to the flow's result, unless they have expired.

@@ -140,6 +140,17 @@ async def test_alarm_with_a_file_does_not_pay_for_a_flow(tmp_path):
 
 
 @pytest.mark.system
+async def test_normal_task_does_not_pay_for_a_flow_of_low_priority(tmp_path):
+    async with Network.open(tmp_path) as net:
+        await set_quota(net, max_rate=1)
+        async with net.worker(), net.running_site():
+            flow = await gather([net.echo.options(priority="low").call(number) for number in range(200)]).submit()
+            await net.drain()
+            assert await (await net.echo.submit(7)).result(TIMEOUT_S) == 7
+            assert await flow.result(TIMEOUT_S) == list(range(200))
+
+
+@pytest.mark.system
 async def test_site_over_its_upload_rate_is_slowed(tmp_path, monkeypatch):
     monkeypatch.setattr(quota, "BURST_S", 0.1)
     async with Network.open(tmp_path) as net:

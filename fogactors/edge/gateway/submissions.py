@@ -228,9 +228,8 @@ class SiteSubmissions:
         self._peer.require_payloads(bytes(task.args))
         if task.id.endswith(FLOW):
             flow = self._read_flow(task, rank_of(queue))
-            return _SubmitStep(
-                partial(self._submit_flow, queue.removeprefix(WORK_PREFIX), task, flow), is_concurrent=False
-            )
+            service = priority_queues(queue)[NORMAL_RANK].removeprefix(WORK_PREFIX)
+            return _SubmitStep(partial(self._submit_flow, service, task, flow), is_concurrent=False)
         if has_references(task.args):
             holder = Holder(task.id, generation=task.generation, delay_s=task.wait_s or 0.0)
             await self._center.payloads.store_references(task.args, holder)
