@@ -28,7 +28,7 @@ from fogactors.util.timings import Timings
 from fogactors.wire.messages import DeadLetter
 from fogactors.wire.sites import ingress
 from fogactors.wire.topology import DLQ, DLQ_COPY
-from tests.simulation.app import SITE
+from tests.simulation.app import DAY_S, SITE
 from tests.simulation.faults import SLOW_SERVICE_S, Nemesis
 from tests.simulation.history import Violation
 from tests.simulation.invariants import Guarantee, check_history
@@ -45,6 +45,7 @@ RECOVERED_S = (10.0, 15.0)
 """The period after a slowdown in which at least half as many operations must finish as start."""
 PROBE_INTERVAL_S = 0.25
 REVIEW_S = 25
+HOLDER_CHECK_S = 600
 WORK_QUEUES = ("work.", "due.", "retry.", "events.", "rpc.", "results.pending")
 
 
@@ -131,13 +132,15 @@ class _Run:
         """Remove all work, skip a month in the store, and check that the reaper deletes the data that the work needed.
 
         The first round makes the reaper adopt the copies of interrupted deletions, and the second lets them expire.
+        A task that failed at the site has no central dead letter. Its holder is released at the second check after the
+        horizon has passed its review time, and the checks of an old holder are `HOLDER_CHECK_S` apart.
         """
         reaper = Role(self.system, REAPER)
         await asyncio.sleep(5)
         await _call(next(iter(self._clients)), self._remove_work())
-        for _ in range(2):
+        for skipped_s in (30 * DAY_S, 30 * DAY_S, HOLDER_CHECK_S):
             await self._wait_for_review()
-            self.system.keyspace._epoch += 30 * 86_400
+            self.system.keyspace._epoch += skipped_s
         await self._wait_for_review()
         await reaper.terminate()
         left = self.system.stored_payloads()
