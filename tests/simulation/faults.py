@@ -190,8 +190,8 @@ class Nemesis:
             self._system.version = 2
             for node in self._system.workers:
                 await asyncio.sleep(seconds)
-                if (role := self._system.roles[node]).version == 1:
-                    await self._terminate(role)
+                roles = [self._system.roles[node, number] for number in range(self._plan.processes)]
+                await asyncio.gather(*(self._terminate(role) for role in roles if role.version == 1))
 
     async def restart_up(self, seconds: float) -> None:
         """Kill `fogactors up`, and start it again. Sometimes its machine reboots, with a correct or an old time."""
@@ -255,9 +255,9 @@ class Nemesis:
             return
         fault, seconds = self._rng.choice(self._plan.faults), self._rng.choice((1.2, 6, 8))
         process, link = sock.process, sock.link
-        if fault == "kill" and process.node in self._system.roles:
+        if fault == "kill" and process.node in self._system.supervised:
             self._kill(process)
-        elif fault == "freeze" and process.node in self._system.roles:
+        elif fault == "freeze" and process.node in self._system.supervised:
             self._freeze(process, seconds)
         elif fault == "cut":
             self._disturb("discard a request on {links}", [link], 0)

@@ -100,7 +100,7 @@ def check_history(history: History, plan: Plan, quiet_at: float, lost_ticks: Ite
     """
     _check_at_once(history)
     _check_rate(history, plan.latency_s)
-    _check_capacity(history, plan.concurrency)
+    _check_capacity(history, plan.concurrency // plan.processes)
     if "schedules" in plan.features:
         _check_schedule(history, quiet_at, lost_ticks)
 

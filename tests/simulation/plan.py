@@ -14,6 +14,7 @@ class Plan:
     Attributes:
         seconds: The duration of the period in which clients start operations and faults occur.
         concurrency: The number of tasks that each worker runs at a time.
+        processes: The number of processes of each worker. Each has a fixed, equal share of its concurrency.
         rate: The number of operations per second.
         fault_interval_s: The mean time between faults.
         latency_s: The mean one-way latency of the network.
@@ -30,6 +31,7 @@ class Plan:
     fault_interval_s: float
     latency_s: float
     skew_s: float
+    processes: int
 
     @classmethod
     def of(cls, seed: int, seconds: float, features: Collection[str], faults: Collection[str]) -> Plan:
@@ -54,6 +56,7 @@ class Plan:
             fault_interval_s=rng.choice((1.5, 3, 6)),
             latency_s=rng.choice((0.0002, 0.002, 0.02)),
             skew_s=rng.choice((0, 0, 3600)),
+            processes=rng.choice((1, 2, 2)),
         )
 
     @property
@@ -69,6 +72,7 @@ class Plan:
         return (
             f"features: {', '.join(self.features)}\n"
             f"faults: {', '.join(self.faults) or 'none'}; one every {self.fault_interval_s:g} s\n"
-            f"workers: {self.workers}, with concurrency {self.concurrency}; operations: {self.rate:g} per second; "
+            f"workers: {self.workers}, with concurrency {self.concurrency}; processes per worker: {self.processes}\n"
+            f"operations: {self.rate:g} per second; "
             f"latency: {self.latency_s * 1000:g} ms; clock skew: up to {self.skew_s:g} s"
         )

@@ -71,7 +71,7 @@ class System:
     Attributes:
         version: The version of the application that a new worker runs.
         stopped: The nodes whose processes are not restarted.
-        roles: The current process on each node that runs a worker, a reaper or the edge site.
+        roles: The current processes that run a worker, a reaper or the edge site, by node and process number.
         up: The machine that runs the servers, if the plan uses `fogactors up`.
         worker_exits, site_exits: The times at which a worker, or the edge site, has exited.
         site_backlog: A function that returns the size of the site's backlog and of its unfinished tasks.
@@ -93,7 +93,7 @@ class System:
         self.site_backlog = lambda: 0
         self.version = 1
         self.stopped: set[str] = set()
-        self.roles: dict[str, Role] = {}
+        self.roles: dict[tuple[str, int], Role] = {}
         self.worker_exits: list[float] = []
         self.up = Up(self, self._serve) if plan.uses_up else None
         self.caches = TemporaryDirectory(prefix="fogactors-simulation-")
@@ -111,13 +111,14 @@ class System:
     def settings(self, process: Process) -> Settings:
         # Some caches are keyed by URL. With a separate user name, each simulated process gets separate entries.
         login = f"{process.node}-{process.pid}:{PASSWORD}"
+        concurrency = self.plan.concurrency // self._count_processes(process.node)
         env = {
             "FOGACTORS_BUS__URL": f"amqp://{login}@broker/%2F",
             "FOGACTORS_STORE__URL": f"amqp://{login}@store",
             "FOGACTORS_NODE__NAME": process.node,
             "FOGACTORS_NODE__CPU": "2",
             "FOGACTORS_NODE__MEMORY_MB": "8192",
-            "FOGACTORS_EXECUTOR__CONCURRENCY": str(self.plan.concurrency),
+            "FOGACTORS_EXECUTOR__CONCURRENCY": str(concurrency),
             "FOGACTORS_PROBE__PORT": "0",
         }
         if process.node == SITE:
@@ -125,6 +126,9 @@ class System:
             env["FOGACTORS_UPLINK__TOKEN"] = encode_token(f"amqp://{site_login(SITE)}:{PASSWORD}@broker/%2F")
             env |= {"FOGACTORS_UPLINK__EVENTS": "#.reported", "FOGACTORS_EXECUTOR__CONCURRENCY": "16"}
         return load(None, env, default_ok=True)
+
+    def _count_processes(self, node: str) -> int:
+        return self.plan.processes if node in self.workers else 1
 
     async def enroll_site(self) -> None:
         """Enroll the edge site. Run this in a client's process."""
@@ -186,11 +190,12 @@ class System:
             self._serve(self.spawn("store"), keyspace=Keyspace())
         async with asyncio.TaskGroup() as tasks:
             for node in self.supervised:
-                tasks.create_task(self._keep_running(node))
+                for number in range(self._count_processes(node)):
+                    tasks.create_task(self._keep_running(node, number))
 
-    async def _keep_running(self, node: str) -> None:
+    async def _keep_running(self, node: str, number: int) -> None:
         while True:
-            role = self.roles[node] = Role(self, node)
+            role = self.roles[node, number] = Role(self, node)
             await role.wait()
             if node not in REAPERS:
                 (self.site_exits if node == SITE else self.worker_exits).append(self.world.elapsed_s)
@@ -201,7 +206,7 @@ class System:
     async def stop(self, nodes: Collection[str]) -> None:
         """Stop the processes on some nodes, until they are removed from `stopped`."""
         self.stopped.update(nodes)
-        await asyncio.gather(*(role.terminate() for node, role in self.roles.items() if node in nodes))
+        await asyncio.gather(*(role.terminate() for role in self.roles.values() if role.process.node in nodes))
 
     async def read_backlogs(self) -> dict[str, QueueBacklog]:
         """Stand in for the management API."""
