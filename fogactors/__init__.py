@@ -70,7 +70,7 @@ lazy from fogactors.tasks.define.middleware import (
     remove_middleware,
 )
 lazy from fogactors.tasks.define.resources import Resource, use
-lazy from fogactors.tasks.define.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
+lazy from fogactors.tasks.define.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip, Throttled
 lazy from fogactors.tasks.define.task import AsyncTaskDef, PartialCall, SyncTaskDef, TaskCall, TaskDef
 lazy from fogactors.tasks.run.process.setup import preload
 lazy from fogactors.tasks.run.release_files import release_file
@@ -111,6 +111,7 @@ __all__ = [
     "Service",
     "SharedLimit",
     "Skip",
+    "Throttled",
     "TaskCall",
     "PartialCall",
     "TaskDef",

@@ -90,7 +90,8 @@ def limit_table(backlogs: Sequence[LimitBacklog]) -> PlainTable:
         done_in = span(backlog.wait_s) or "?"
         table.add_row(backlog.task, backlog.service, limit_text(backlog), waiting, span(backlog.oldest_s), done_in)
         for key in backlog.keys:
-            table.add_row(f"  {key.key}", "", "", f"{key.waiting:,}", span(key.oldest_s), span(key.wait_s) or "?")
+            pause = f"paused for {span(key.paused_s)}" if key.paused_s else ""
+            table.add_row(f"  {key.key}", "", pause, f"{key.waiting:,}", span(key.oldest_s), span(key.wait_s) or "?")
     return table
 
 

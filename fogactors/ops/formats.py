@@ -41,8 +41,14 @@ def limit_text(backlog: LimitBacklog) -> str:
         parts.append(f"{backlog.at_once} at once")
     if backlog.interval_s:
         parts.append(_rate_text(backlog.interval_s))
-    if backlog.keep_latest:
+    if backlog.is_fair and parts:
+        parts[-1] += " shared"
+    if backlog.debounce_s:
+        parts.append(f"debounce {span(backlog.debounce_s)}")
+    elif backlog.keep_latest:
         parts.append(f"latest {backlog.keep_latest}")
+    if backlog.paused_s:
+        parts.append(f"paused for {span(backlog.paused_s)}")
     return ", ".join(parts) or "turns only"
 
 

@@ -379,6 +379,7 @@ class KeyBacklog(Struct, frozen=True):
         key: The `per` argument and the start of its value, such as `tenant=acme`.
         oldest_s: How long the oldest task has waited in its list, in seconds.
         wait_s: The estimated time until the last task starts, or `None` if it is unknown.
+        paused_s: The remaining time for which a task has paused the key, if any.
     """
 
     key: Text
@@ -386,6 +387,7 @@ class KeyBacklog(Struct, frozen=True):
     running: Count
     oldest_s: float
     wait_s: float | None = None
+    paused_s: float | None = None
 
 
 class LimitBacklog(Struct, kw_only=True, frozen=True):
@@ -397,6 +399,9 @@ class LimitBacklog(Struct, kw_only=True, frozen=True):
         at_once: The concurrency limit that is in effect, if any.
         interval_s: The minimum time between starts that is in effect, if any.
         keep_latest: The maximum number of waiting tasks per key that is in effect, if any.
+        is_fair: Whether the keys share `at_once` and the rate.
+        debounce_s: The quiet period that is in effect, if any.
+        paused_s: The remaining time for which a task has paused the limit, if any.
         waiting: The number of waiting tasks.
         is_partial: Whether `waiting` is a lower bound, because some tasks have recently overflowed to the broker.
         wait_s: The estimated time until the last waiting task starts, or `None` if it is unknown.
@@ -418,6 +423,9 @@ class LimitBacklog(Struct, kw_only=True, frozen=True):
     replaced: Count = 0
     queues: dict[Text, Count] = {}
     keys: tuple[KeyBacklog, ...] = ()
+    is_fair: bool = False
+    debounce_s: float | None = None
+    paused_s: float | None = None
 
 
 class ActorCounts(Struct, frozen=True):

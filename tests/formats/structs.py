@@ -59,6 +59,7 @@ STRUCTS = {
     "limit_backup": "features.limits.backups:Backup",
     "limit_key_state": "features.limits.backlogs:KeyState",
     "limit_schedule_due": "features.limits.store:ScheduleDue",
+    "limit_override": "features.limits.overrides:_Stored",
     "limit_state": "features.limits.backlogs:LimitState",
     "results_ready": "store.results:ResultsReady",
     "schedule": "features.schedules.store:Schedule",

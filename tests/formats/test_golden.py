@@ -102,7 +102,7 @@ UNRECORDED = """
     fog:format fog:payload:idle fog:payload:part: fog:payload:shortages fog:schedule:failing fog:window:waiting:
     fog:cluster: fog:cluster:blank: fog:cluster:recovering fog:cluster:stopping fog:cluster:watch fog:incarnation:
     rabbitmq:cluster:members rabbitmq:node: fog:limit:dismissed: fog:limit:idle fog:limit:state: fog:limit:statuses
-    fog:limit:starts: fog:payload:outboxes
+    fog:limit:cancelled fog:limit:overrides fog:limit:starts: fog:limit:turns: fog:payload:outboxes
 """
 """The keys that the scenario does not write. Most need a fault, a cluster or 0.3. Only their names are checked."""
 

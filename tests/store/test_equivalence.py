@@ -29,6 +29,7 @@ from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterInde
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
 from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
+from fogactors.features.limits.overrides import OverrideStore
 from fogactors.features.limits.store import CLAIMS, DISMISSED, READY, Entry, Release, Request, Rule
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.limits.waiting import WaitingStore
@@ -136,7 +137,7 @@ shortage = one(None, Shortage(800_000, "task"), Shortage(2_000_000, "result"))
 step = one(*(f"{FLOW}.{number}" for number in (1, 2, 3)))
 start = st.builds(AttemptStart, task, one(0, 1), one(1, 2), one("", "m"), one(0, 1), name)
 lease = st.builds(Lease, one("lease"), name, one(1, 2), seconds)
-limit_rule = st.builds(Rule, small, one(0.0, 0.1, 3.0), one(0, 0, 1))
+limit_rule = st.builds(Rule, small, one(0.0, 0.1, 3.0), one(0, 0, 1), one(0.0, 0.0, 3.0), one(0.0), st.booleans())
 limit_key = one("s t a", "s t b")
 limited = st.builds(
     Entry,
@@ -424,6 +425,10 @@ FEATURES = [
         call("limits.end_sweep", one("s"), seconds, seconds),
         call("limits.names", one("s")),
         call("limits.remove_service", one("s"), one(["q"])),
+        call("overrides.set", one("s"), one("t"), one(None, "a"), at_once=one(1, 2), weight=one(None, 3)),
+        call("overrides.remove", one("s"), one("t"), one(None, "a")),
+        call("overrides.list"),
+        call("overrides.cancel_key", one("s"), one("user"), one("a")),
         call("limits.entry", task),
         call("limits.entries"),
         call("limits.bodies", st.lists(task, min_size=1, max_size=2)),
@@ -498,6 +503,7 @@ def add_features(store: Store) -> None:
     """Make every store operation reachable from the client by the name that its strategy uses."""
     store.flows = FlowStore(store)
     store.limits = WaitingStore(store)
+    store.overrides = OverrideStore(store)
     store.unique = UniqueStore(store)
     store.pending = PendingStore(store.transport)
     store.steps = StepStore(store)

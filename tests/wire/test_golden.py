@@ -492,10 +492,11 @@ GOLDEN_JSON = {
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
     "actor-counts": b'{"stored":4,"ready":3,"blocked":2,"retrying":1,"blocked_outboxes":1}',
     "event-delay": b'{"not_before":"2026-01-02T03:04:05Z","wait_s":1.5}',
-    "key-backlog": (b'{"key":"user=ann","waiting":3,"running":1,"oldest_s":0.5,"wait_s":null}'),
+    "key-backlog": (b'{"key":"user=ann","waiting":3,"running":1,"oldest_s":0.5,"wait_s":null,"paused_s":null}'),
     "limit-backlog": (
         b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5'
-        b',"oldest_s":null,"keep_latest":null,"replaced":0,"queues":{},"keys":[]}'
+        b',"oldest_s":null,"keep_latest":null,"replaced":0,"queues":{},"keys":[],"is_fair":false'
+        b',"debounce_s":null,"paused_s":null}'
     ),
     "store-memory": (
         b'{"used":5,"limit":10,"pressure":0.5,"kinds":{"flows":1},"limits":{"flows":4},'
@@ -731,13 +732,14 @@ GOLDEN_MSGPACK = {
     "error-full": "83a474797065aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462",
     "event-delay": "82aa6e6f745f6265666f7265d6ff695735a5a6776169745f73cb3ff8000000000000",
     "key-backlog": (
-        "85a36b6579a8757365723d616e6ea777616974696e6703a772756e6e696e6701a86f6c646573745f73cb3fe000000000"
-        "0000a6776169745f73c0"
+        "86a36b6579a8757365723d616e6ea777616974696e6703a772756e6e696e6701a86f6c646573745f73cb3fe000000000"
+        "0000a6776169745f73c0a87061757365645f73c0"
     ),
     "limit-backlog": (
-        "8ca773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
+        "8fa773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
         "0000000000a777616974696e6703aa69735f7061727469616cc2a6776169745f73cb3ff8000000000000a86f6c646573"
         "745f73c0ab6b6565705f6c6174657374c0a87265706c6163656400a671756575657380a46b65797390"
+        "a769735f66616972c2aa6465626f756e63655f73c0a87061757365645f73c0"
     ),
     "store-memory": (
         "89a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"

@@ -1,6 +1,7 @@
 """Announce a worker's limits, and watch the fair queues of its service."""
 
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final
 
 import anyio
@@ -36,7 +37,9 @@ UNLIMITED_BACKOFF: Final = 6
 
 
 def rule_of(limit: Limit) -> Rule:
-    return Rule(limit.at_once, limit.interval_s, limit.keep_latest)
+    return Rule(
+        limit.at_once, limit.interval_s, limit.keep_latest, limit.debounce_s, limit.debounce_max_s, limit.is_fair
+    )
 
 
 class Announcer:
@@ -52,6 +55,7 @@ class Announcer:
         self._owner = random_hex(16)
         self._deployed_at = loop_time()
         self._rules: dict[str, Rule | None] = {}
+        self._limits: set[Limit] = set()
         self._tasks: dict[str, dict[str, str]] = {}
         self._is_needed = anyio.Event()
         """Set once the service is known to use fair queues."""
@@ -66,7 +70,7 @@ class Announcer:
 
     def check(self, limit: Limit) -> None:
         """Announce a limit if it is new, because its module was loaded or reloaded."""
-        if self._rules.get(f"{self._service} {limit.name}") != rule_of(limit):
+        if limit not in self._limits:
             self._is_due.set()
 
     async def run(self) -> None:
@@ -116,12 +120,13 @@ class Announcer:
         definitions = self._executor.registry.definitions()
         names = [name for task in definitions for name in (task.name, *task.aliases)]
         rules: dict[str, Rule | None] = {f"{self._service} {name}": None for name in names}
+        self._limits = {definition.limit for definition in definitions if definition.limit is not None}
+        for each in sorted(self._limits, key=attrgetter("is_fair")):  # A shared limit is fair if any of its tasks is.
+            rules[f"{self._service} {each.name}"] = rule_of(each)
         self._tasks = {}
         for definition in definitions:
             if definition.limit is not None:
-                limit = f"{self._service} {definition.limit.name}"
-                rules[limit] = rule_of(definition.limit)
-                tasks = self._tasks.setdefault(limit, {})
+                tasks = self._tasks.setdefault(f"{self._service} {definition.limit.name}", {})
                 tasks |= dict.fromkeys((definition.name, *definition.aliases), definition.limit.per)
                 self._is_needed.set()
         if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.

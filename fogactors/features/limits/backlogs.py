@@ -30,6 +30,7 @@ class LimitState(Struct, frozen=True):
         replaced: The number of tasks that `keep_latest` has replaced.
         run_s: The moving average of the time for which a permit is held, if any task has finished.
         overflows_until: The time until which some tasks may be in the broker, because they did not fit in the store.
+        paused_until: The time until which a task has paused the limit.
         tasks: A JSON object with the `per` option of each task that uses the limit, by task name.
     """
 
@@ -41,6 +42,10 @@ class LimitState(Struct, frozen=True):
     run_s: float | None = None
     overflows_until: float = 0.0
     tasks: str = "{}"
+    is_fair: bool = False
+    debounce: float = 0.0
+    turn: float = 0.0
+    paused_until: float = 0.0
 
 
 class KeyState(Struct, frozen=True):
@@ -50,6 +55,7 @@ class KeyState(Struct, frozen=True):
     waiting: int
     turn: float = 0.0
     label: str = ""
+    paused_until: float = 0.0
 
 
 class LimitedTask(NamedTuple):
@@ -75,25 +81,24 @@ async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
     now, fields, rows = await _BACKLOGS.run(store.transport, "read the backlogs of limits", durable=False)
     limits = _decode_limits(fields)
 
-    keys: defaultdict[str, list[KeyBacklog]] = defaultdict(list)
+    states: defaultdict[str, list[tuple[KeyState, float]]] = defaultdict(list)
     for key, text, oldest_s in rows:
-        with suppress(KeyError, *BAD_VALUE):
-            name = key.decode().rpartition(" ")[0]
-            state = json.decode(text, type=KeyState)
-            wait_s = _time_to_finish(limits[name], state, float(now))
-            keys[name].append(KeyBacklog(state.label, state.waiting, state.running, max(0.0, float(oldest_s)), wait_s))
+        with suppress(*BAD_VALUE):
+            states[key.decode().rpartition(" ")[0]].append((json.decode(text, type=KeyState), float(oldest_s)))
 
     backlogs: list[LimitBacklog] = []
     for name, limit in sorted(limits.items()):
-        waits_s = [key.wait_s for key in keys[name] if key.wait_s is not None]
+        keys = _key_backlogs(limit, states[name], float(now))
+        waits_s = [key.wait_s for key in keys if key.wait_s is not None]
         backlog = structs.replace(
             _empty_backlog(name, limit),
             waiting=sum(limit.queues.values()),
             is_partial=float(now) < limit.overflows_until,
             wait_s=max(waits_s, default=None),
-            oldest_s=max((key.oldest_s for key in keys[name]), default=None),
+            oldest_s=max((key.oldest_s for key in keys), default=None),
+            paused_s=_rest_s(limit.paused_until, float(now)),
             queues=limit.queues,
-            keys=tuple(key for key in keys[name][:REPORTED_KEYS] if key.key),
+            keys=tuple(key for key in keys[:REPORTED_KEYS] if key.key),
         )
         if backlog.waiting or backlog.keep_latest or backlog.is_partial:
             backlogs.append(backlog)
@@ -126,6 +131,8 @@ def _empty_backlog(name: str, limit: LimitState) -> LimitBacklog:
         at_once=limit.at_once or None,
         interval_s=limit.interval or None,
         keep_latest=limit.keep_latest or None,
+        is_fair=limit.is_fair,
+        debounce_s=limit.debounce or None,
         waiting=0,
         replaced=limit.replaced,
     )
@@ -139,11 +146,30 @@ def _decode_limits(fields: list[bytes]) -> dict[str, LimitState]:
     return limits
 
 
-def _time_to_finish(limit: LimitState, key: KeyState, now: float) -> float | None:
-    """Estimate the seconds until the limit lets a key's last task start, or return `None` if that is unknown."""
+def _rest_s(until: float, now: float) -> float | None:
+    return until - now if until > now else None
+
+
+def _key_backlogs(limit: LimitState, states: list[tuple[KeyState, float]], now: float) -> list[KeyBacklog]:
+    """Describe the largest keys of a limit, given their states and the ages of their oldest tasks."""
+    backlogs: list[KeyBacklog] = []
+    for key, oldest_s in states:
+        starts = key.waiting
+        if limit.is_fair:  # Only the tasks by which another key is larger start later.
+            starts = sum(limit.queues.values()) - sum(max(0, other.waiting - key.waiting) for other, _ in states)
+        wait_s = _time_to_finish(limit, key, starts, now)
+        paused_s = _rest_s(key.paused_until, now)
+        backlogs.append(KeyBacklog(key.label, key.waiting, key.running, max(0.0, oldest_s), wait_s, paused_s))
+    return backlogs
+
+
+def _time_to_finish(limit: LimitState, key: KeyState, starts: int, now: float) -> float | None:
+    """Estimate the seconds until a key's last task starts, as the last of `starts`. Return `None` if it is unknown."""
+    paused_s = max(0.0, limit.paused_until - now, key.paused_until - now)
     estimates: list[float] = []
     if limit.interval:
-        estimates.append(max(0.0, key.turn + limit.interval - now) + (key.waiting - 1) * limit.interval)
+        turn = limit.turn if limit.is_fair else key.turn
+        estimates.append(max(paused_s, turn + limit.interval - now) + (starts - 1) * limit.interval)
     if limit.at_once and limit.run_s is not None:
-        estimates.append(key.waiting * limit.run_s / limit.at_once)
+        estimates.append(paused_s + starts * limit.run_s / limit.at_once)
     return max(estimates, default=None)

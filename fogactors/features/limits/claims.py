@@ -22,6 +22,7 @@ from fogactors.errors import BusError, StoreError, WireError
 from fogactors.features.limits.backups import Backups, SavedTask
 from fogactors.features.limits.store import (
     BATCH,
+    CANCELLED,
     CLAIMS,
     DISMISSED,
     READY,
@@ -36,6 +37,7 @@ from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.define.limit import LEASE_S
+from fogactors.tasks.define.retry import LimitPause
 from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.intake import StoredSource
 from fogactors.tasks.executor.outcomes import Cancelled, Moved
@@ -51,8 +53,8 @@ RENEW_AFTER: Final = 0.2
 GRACE: Final = 0.5
 """The fraction of a lease to wait after an outage before releasing expired permits, so that they can be renewed."""
 
-AddResult = Literal["added", "full", "unavailable"]
-"""The result of adding a task. Unless it is `added`, the task must stay in the broker."""
+AddResult = Literal["added", "cancelled", "full", "unavailable"]
+"""The result of adding a task. After `full` or `unavailable`, the task must stay in the broker."""
 _Addition = tuple[SavedTask, "asyncio.Future[AddResult]"]
 
 
@@ -65,6 +67,7 @@ class Claim:
         on_renewed: Called after a renewal. `renewed_at` is negative infinity if the permit is lost.
         has_started: Whether the task's function has been called.
         is_running: Whether the function or one of its threads is running, so that the permit must be kept.
+        pause: The pause that starts when the claim is released.
     """
 
     exchange = ""
@@ -91,6 +94,7 @@ class Claim:
         self.on_renewed: Callable[[], None] = lambda: None
         self.has_started = False
         self.is_running = False
+        self.pause: LimitPause | None = None
         self.consumer: _Consumer | None = None
         self.settlement: Release | None = None
         self._report = report
@@ -110,7 +114,7 @@ class Claim:
     def settle(self, *, is_finished: bool = False, has_failed: bool = False) -> None:
         """Finish the task or return it to its list, unless it has already been settled."""
         if self.settlement is None:
-            self.settlement = Release(self.grant.permit, is_finished, self.has_started, has_failed)
+            self.settlement = Release(self.grant.permit, is_finished, self.has_started, has_failed, pause=self.pause)
             if self.consumer is not None:
                 self.consumer.credit += 1
             self._report(self)
@@ -416,10 +420,10 @@ class Claimer:
     async def _back_up(self, reply: Reply, additions: list[_Addition]) -> None:
         tasks: list[SavedTask] = []
         for (task, result), position in zip(additions, reply.positions, strict=True):
-            if position:
+            if position > 0:
                 tasks.append(SavedTask(replace(task.entry, position=position), task.body))
             else:
-                _resolve([(task, result)], "full")
+                _resolve([(task, result)], "cancelled" if position == CANCELLED else "full")
         try:
             await self._backups.declare()
             await self._backups.publish(reply.backup_id, tasks)

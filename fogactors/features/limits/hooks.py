@@ -22,6 +22,7 @@ from fogactors.tasks.executor.admission import now_of, waited_s
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import (
+    Cancelled,
     Crashed,
     Duplicate,
     FailedPermanently,
@@ -106,7 +107,7 @@ class LimitHooks(ExecutorHooks):
         if claim.grant.is_unowned or not is_same_limit:
             return Postponed(0.0)  # The task was added under another version of its limit, so it must be moved again.
         is_late = self._loop.time() - claim.claimed_at > self._executor.store.round_trip.extend(LATE_S)
-        if limit.interval_s and (entry.has_payloads or is_late):
+        if claim.grant.is_paced and (entry.has_payloads or is_late):
             return await self._pace(held, claim.grant.permit)
         return None
 
@@ -134,6 +135,8 @@ class LimitHooks(ExecutorHooks):
         result = await self._claimer.add(SavedTask(entry, held.delivery.body))
         if result == "added":
             return Moved()
+        if result == "cancelled":
+            return Cancelled()
         if result == "full":  # The first delays are short, because an earlier copy may be about to leave the list.
             delay_s = min(OVERFLOW_BACKOFF * waited_s(task, self._config.now()), (task.hops + 1) ** 3)
             return Postponed(min(max(delay_s, MIN_STEP_S), MAX_OVERFLOW_DELAY_S))
@@ -167,6 +170,7 @@ class LimitHooks(ExecutorHooks):
             level=PRIORITIES.index(task.priority),
             priority=delivery.priority,
             content_type=delivery.content_type,
+            created=_position(task, task.created) if limit.per else None,
             due=_position(task, max(task.created, task.not_before or task.created)),
             # A retried or delayed task must not replace the tasks that were submitted after it.
             position=_position(task, task.created) if limit.keep_latest else None,
@@ -252,6 +256,10 @@ class LimitHooks(ExecutorHooks):
         self._running.discard(held)
         if isinstance(held.delivery, Claim):
             held.delivery.exited()
+
+    async def settling(self, held: HeldTask, outcome: Outcome) -> None:
+        if isinstance(outcome, Returned) and isinstance(held.delivery, Claim):
+            held.delivery.pause = outcome.pause
 
     def forget(self, held: HeldTask) -> None:
         if not held.stuck_threads:

@@ -9,8 +9,12 @@ to start a task. A served key moves to the back, so keys take turns. The second 
 worker receives regardless of their limit, but does not run. Such a task has expired, was replaced, or needs a *review*:
 a periodic check of its uniqueness key or its flow. Workers sleep until a schedule is due, so waiting adds no load.
 
-A limit's *rule* is its `at_once`, rate and `keep_latest`. Workers *announce* their rules, and the worker whose rule is
-in effect is the limit's *owner*. Rates use the generic cell rate algorithm (ITU-T I.371).
+The keys of a *fair* limit share its rate and its `at_once`. Such a limit is one member of the first schedule, called
+its *gate*. Its keys wait in another sorted set, scored by the *round* of their next turn. A turn advances the key's
+round by the inverse of its weight, as in self-clocked fair queueing (Golestani, 1994).
+
+A limit's *rule* is a `Rule`, and an *override* replaces a part of it. Workers *announce* their rules, and the
+worker whose rule is in effect is the limit's *owner*. Rates use the generic cell rate algorithm (ITU-T I.371).
 
 **Memory.** All limits share `SHARE` of the memory. A key or a limit may grow only while it is small compared to the
 unused part of that share, so it cannot starve the others. Its other tasks overflow to the broker's delay queues.
@@ -20,6 +24,9 @@ unused part of that share, so it cannot starve the others. Its other tasks overf
 | `fog:limit:tasks`, `fog:limit:bodies` | hash | The `Entry` and the message of each unfinished task, by task ID |
 | `fog:limit:lists` | sorted set | `<key>\\n<queue>\\n<level><position> <task ID>` for each waiting task |
 | `fog:limit:ready:<queue>`, `fog:limit:dismissed:<queue>` | sorted set | The schedules of a queue |
+| `fog:limit:turns:<queue> <limit>` | sorted set | The keys of a fair limit that are due, scored by round |
+| `fog:limit:overrides` | hash | The override of each limit or key that has one |
+| `fog:limit:cancelled` | sorted set | `<service> <field> <hash>` for each cancelled key, scored by time |
 | `fog:limit:claims` | sorted set | The permits, scored by expiry time |
 | `fog:limit:last:<holder>` | string | The permits in the last reply to a worker, in case that reply was lost |
 | `fog:limit:limits`, `fog:limit:states` | hash | The `LimitState` of each limit, and the `KeyState` of each key |
@@ -48,6 +55,7 @@ from fogactors.errors import WireError
 from fogactors.store.client import FeatureStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import transient
+from fogactors.tasks.define.retry import LimitPause
 from fogactors.util.entropy import random_hex
 from fogactors.wire.access import EXECUTORS, SUBMITTERS, RedisGrants
 from fogactors.wire.calls import BAD_VALUE
@@ -90,12 +98,20 @@ MAX_SWEEP_S: Final = 600.0
 """The range of the interval between sweeps of the backups, in seconds. It is long while few tasks finish."""
 SWEEP_TIMEOUT_S: Final = 60.0
 """The time in seconds after which another worker repeats a sweep that has not finished."""
+MAX_OVERRIDES: Final = 50_000
+MAX_CANCELLED_KEYS: Final = 50_000
+"""The number of cancelled keys that the store remembers. It forgets the oldest ones first."""
+CANCELLED: Final = -1
+"""The position of a task that was not added because its key was cancelled."""
 
 TASKS: Final = "fog:limit:tasks"
 BODIES: Final = "fog:limit:bodies"
 LISTS: Final = "fog:limit:lists"
 READY: Final = "fog:limit:ready:"
 DISMISSED: Final = "fog:limit:dismissed:"
+TURNS: Final = "fog:limit:turns:"
+OVERRIDES: Final = "fog:limit:overrides"
+CANCELLED_KEYS: Final = "fog:limit:cancelled"
 CLAIMS: Final = "fog:limit:claims"
 LIMITS: Final = "fog:limit:limits"
 KEY_STATES: Final = "fog:limit:states"
@@ -121,6 +137,11 @@ LIMIT_GRANTS: Final[RedisGrants] = {
     EXECUTORS: ("~fog:limit:statuses +pexpire +zremrangebyscore",),
     SUBMITTERS: (f"~{TASKS} +hget",),
     ("task-submitter", "task-worker"): (f"~{LIMITS} +hgetall",),
+    ("submitter", "task-submitter"): (
+        f"~{LIMITS} ~{LISTS} ~{CLAIMS} +hkeys +zrange",
+        f"~{CANCELLED_KEYS} +zadd +zcard +zrange +zrem +zscore",
+    ),
+    (*EXECUTORS, "submitter", "task-submitter", "operator"): (f"~{OVERRIDES} +hscan",),
     ("site-gateway",): (f"~{KEY_STATES} +hget",),
     ("operator",): (f"~{TASKS} +hscan",),
     ("dlq-reaper", "metrics-sink", "operator"): (f"~{LIMITS} ~{KEY_STATES} ~{SIZES} ~{LISTS} +hget +hgetall +zrange",),
@@ -143,11 +164,14 @@ Finding = Literal["finished", "unfinished", "restored", "lost"]
 
 
 class Rule(Struct, frozen=True):
-    """The `at_once`, the seconds between starts and the `keep_latest` of a limit. A value of 0 means no limit."""
+    """The options of a `Limit` that the store enforces. Times are in seconds, and a value of 0 means no limit."""
 
     at_once: int = 0
     interval: float = 0.0
     keep_latest: int = 0
+    debounce: float = 0.0
+    debounce_max: float = 0.0
+    is_fair: bool = False
 
 
 class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -160,6 +184,7 @@ class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         rule: The rule to apply if no worker has announced one. It is stored with the limit.
         level: The index of the task's priority.
         priority: The message's numeric priority, if it has one.
+        created: The time at which the task was submitted, in microseconds, if it has a `per` option.
         due: The time at which the task was submitted or its delay elapsed, in microseconds.
         position: The time by which the task is sorted in its list, in microseconds. By default, the store assigns it.
         expires_s: The seconds until the task's deadline, as of when it was added.
@@ -180,6 +205,7 @@ class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     level: Annotated[int, Meta(ge=0, le=9)]
     priority: int | None = None
     content_type: str = "application/json"
+    created: Position | None = None
     due: Position | None = None
     position: Position | None = None
     expires_s: float | None = None
@@ -201,6 +227,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
         has_failed: Whether the claim counts as a failed delivery.
         is_kept: Whether the permit is still needed, because a thread of the task is still running.
         keeps_deadline: Whether a task that was claimed without a turn must be dismissed again if it has expired.
+        pause: The pause that the task has requested.
     """
 
     permit: str
@@ -209,6 +236,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     has_failed: bool = False
     is_kept: bool = False
     keeps_deadline: bool = False
+    pause: LimitPause | None = None
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -242,6 +270,7 @@ class Grant(Struct, frozen=True):
 
     Attributes:
         is_exclusive: Whether the task has an `at_once` limit, so that it must stop if its permit is lost.
+        is_paced: Whether the task's start counts toward a rate.
         is_unowned: Whether no running worker had announced the task's limit, which was therefore not applied.
     """
 
@@ -249,6 +278,7 @@ class Grant(Struct, frozen=True):
     entry: Entry
     body: bytes
     is_exclusive: bool
+    is_paced: bool
     is_unowned: bool
 
     @property
@@ -261,7 +291,7 @@ class Reply(Struct, frozen=True):
     """The reply to a `Request`.
 
     Attributes:
-        positions: The position of each entry, or 0 if it was not added.
+        positions: The position of each entry, 0 if it does not fit, or `CANCELLED`.
         backup_id: The ID to use for the backup of the added entries.
         waits_s: The seconds until a schedule is due, or infinity if it is empty. Only some schedules are included.
     """
@@ -318,8 +348,8 @@ class LimitStore(FeatureStore):
             self.transport, "exchange limited tasks", request=request, bodies=bodies, durable=durable
         )
         grants = [
-            Grant(permit.decode(errors="replace"), _decode_entry(entry), body, bool(at_once), bool(is_unowned))
-            for permit, entry, body, at_once, is_unowned in claims
+            Grant(permit.decode(errors="replace"), _decode_entry(entry), body, *map(bool, flags))
+            for permit, entry, body, flags in claims
         ]
         waits_s = {name.decode(): float(wait or math.inf) for name, wait in waits}
         return Reply(positions, backup_id.decode(), grants, waits_s)

@@ -54,7 +54,10 @@ class DefinitionOptions(CommonOptions, total=False):
     at_once: int | None
     rate: str | None
     per: str | None
+    fair: str | None
     keep_latest: int | None
+    debounce_s: Duration | None
+    debounce_max_s: Duration | None
     limit: SharedLimit | None
     registry: Registry | None
 
@@ -133,8 +136,12 @@ class TaskDecorator:
                 `2/d`. The starts are evenly spaced. Unlimited by default.
             per: The name of a parameter, or a path to one of its fields, such as `order.customer`. Each distinct value
                 is a *key*. Keys take turns, and `at_once`, `rate` and `keep_latest` apply to each key separately.
+            fair: Like `per`, except that all keys share one `at_once` and `rate`, and take turns within them.
             keep_latest: The maximum number of waiting tasks. A newer task replaces the oldest one, whose handle raises
                 `TaskReplaced`. Unlimited by default.
+            debounce_s: The quiet period, in seconds. A key's newest task starts once no other has arrived for this
+                long. It replaces the earlier ones, as with `keep_latest=1`.
+            debounce_max_s: The maximum time for which new tasks can postpone a key's start. Unlimited by default.
             limit: A `SharedLimit`, which replaces `at_once` and `rate` with a limit that other tasks also use.
             unique: Set to `"args"` to prevent duplicates. Submitting the task again with equal arguments returns the
                 handle of the first submission instead of creating a new task, unless the first task has failed or was

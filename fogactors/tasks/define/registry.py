@@ -68,7 +68,7 @@ class Registry:
             if other.limit is not None and other.limit.conflicts_with(limit):
                 raise TaskDefinitionError(
                     f"task {name}: {other.name} already has a different limit named {limit.name!r}; "
-                    "pass the same SharedLimit to both tasks, or rename one of the limits"
+                    "pass the same SharedLimit to both tasks, without mixing per and fair, or rename one of the limits"
                 )
 
     def get(self, name: str) -> TaskDef[..., Any]:

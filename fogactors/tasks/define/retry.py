@@ -8,7 +8,7 @@ passes through these queues, and the consumer waits for the last fraction of a s
 import math
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import Final, cast
+from typing import Final, Literal, cast
 lazy from random import Random
 
 from msgspec import Struct
@@ -37,13 +37,23 @@ MAX_DELAY_S: Final = 31_536_000.0
 """The maximum delay in seconds (one year). Longer delays are rejected because they could overflow a `datetime`."""
 
 
+type PauseScope = Literal["key", "limit"]
+
+
+class LimitPause(Struct, frozen=True):
+    """The pause that `Throttled` requests."""
+
+    delay_s: float
+    scope: PauseScope | None = None
+
+
 class Retry(Exception):
     """An exception that a task raises to stop the current attempt and request a retry.
 
     For example::
 
-        if response.status_code == 429:
-            raise Retry(delay_s=60, reason="rate limited")
+        if response.status_code == 503:
+            raise Retry(delay_s=60, reason="the bank is unavailable")
 
     The current attempt counts toward the maximum in the retry policy. If no attempts remain, the task fails with this
     exception type and `reason` as the message. `Retry` is not a subclass of `FogError`, so `except FogError` in a task
@@ -84,6 +94,33 @@ class RetryableError(Retry):
         super().__init__(delay_s, reason)
 
 
+class Throttled(Retry):
+    """An exception that a task raises to pause its limit, and to run again afterward without using an attempt.
+
+    For example::
+
+        if response.status_code == 429:
+            raise Throttled(float(response.headers["Retry-After"]))
+
+    A task without a limit delays only itself. Outside a task, this exception is an ordinary `Retry`.
+
+    Args:
+        delay_s: The length of the pause in seconds, up to one year.
+        reason: An explanation to include in the log.
+        scope: `"key"` to pause only the task's key, or `"limit"` to pause all keys. The default is the key for a task
+            with `per`, and the whole limit otherwise.
+
+    Raises:
+        ValueError: `delay_s` is negative or longer than one year, or `scope` is unknown.
+    """
+
+    def __init__(self, delay_s: Duration, reason: str = "", *, scope: PauseScope | None = None) -> None:
+        super().__init__(delay_s, reason or "the task was throttled")
+        if scope not in (None, "key", "limit"):
+            raise ValueError(f"Throttled: scope must be 'key' or 'limit', not {scope!r}")
+        self.pause = LimitPause(max(MIN_DELAY_S, self.delay_s or 0.0), scope)
+
+
 class Resubmitted(Retry):
     """An exception that an adapter raises if the task has already submitted its next attempt, as Celery's tasks do."""
 
@@ -98,7 +135,7 @@ def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
     Only the first attempt's traceback is logged, because later attempts usually have the same traceback. An explicit
     `Retry` is not a bug, so its traceback is never logged.
     """
-    is_requested = error.type in (Retry.__name__, RetryableError.__name__)
+    is_requested = error.type in (Retry.__name__, RetryableError.__name__, Throttled.__name__)
     if is_requested or attempt > 1:
         return None
     return traceback_of(error)
@@ -239,12 +276,14 @@ class Classified(Struct, frozen=True, array_like=True):
         retryable: Whether the retry policy allows a retry for this exception.
         retry_after_s: The delay requested by a `Retry`. It overrides the policy's delay, but not its attempt limit.
         reason: The reason of the dead letter, if there is no retry.
+        pause: The pause requested by a `Throttled`.
     """
 
     error: ErrorInfo
     retryable: bool
     retry_after_s: float | None = None
     reason: Reason = "failed"
+    pause: LimitPause | None = None
 
     def delay_s(self, policy: RetryPolicy, attempt: int, rng: Random) -> float | None:
         """Return the seconds until the attempt after `attempt`, or `None` if the failure is permanent."""
@@ -263,7 +302,8 @@ def classify(error: BaseException, policy: RetryPolicy) -> Classified:
         reason = "time_limit"
     elif isinstance(error, errors.MemoryLimitExceeded):
         reason = "memory_limit"
-    return Classified(error_info(error), policy.retries(error), retry_after_s, reason)
+    pause = error.pause if isinstance(error, Throttled) else None
+    return Classified(error_info(error), policy.retries(error), retry_after_s, reason, pause)
 
 
 # -- delay queues -------------------------------------------------------------------------------------------

@@ -104,7 +104,7 @@ class TaskDef[**P, R]:
     aliases: tuple[str, ...] = ()
     """The task's former names, oldest first."""
     limit: Limit | None = None
-    """The limit defined by the `at_once`, `rate`, `per`, `keep_latest` and `limit` options, if any."""
+    """The limit defined by options such as `at_once`, `rate` and `per`, if any."""
     soft_time_limit: float | None = None
     """The number of seconds after which `SoftTimeLimitExceeded` is raised in the task, if any."""
     cancel_grace_s = 3.0
@@ -448,7 +448,8 @@ class TaskDef[**P, R]:
         try:
             return self.limit.key(self._arguments.by_name(values.inflate(raw)))
         except Exception as error:  # Reading a property of an argument may raise any exception.
-            raise TaskArgumentError(f"task {self.name}: per={self.limit.per!r}: {reason(error)}") from error
+            option = f"{self.limit.key_option}={self.limit.per!r}"
+            raise TaskArgumentError(f"task {self.name}: {option}: {reason(error)}") from error
 
     def bind(self, task: TaskMessage) -> Decoded:
         """Return the `(args, kwargs)` for one attempt, including the injected context and resources.

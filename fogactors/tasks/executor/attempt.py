@@ -36,7 +36,7 @@ from fogactors.payloads.backends import run_local
 from fogactors.payloads.local import close_directory
 from fogactors.payloads.references import find_references, has_references
 from fogactors.tasks.define.context import AttemptInfo
-from fogactors.tasks.define.retry import Classified, Resubmitted, Skip, classify, unwrap_step_outage
+from fogactors.tasks.define.retry import Classified, LimitPause, Resubmitted, Skip, classify, unwrap_step_outage
 from fogactors.tasks.define.task import Outline, TaskDef, Work
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorHooks
@@ -46,7 +46,9 @@ from fogactors.tasks.executor.outcomes import (
     FailedPermanently,
     Mismatch,
     NotRun,
+    Postponed,
     RetryLater,
+    Returned,
     Succeeded,
 )
 from fogactors.tasks.executor.transfers import ResultUploader
@@ -62,6 +64,7 @@ from fogactors.wire.exceptions import MESSAGE_LIMIT, brief, error_info
 from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, TaskMessage
 from fogactors.wire.secrets import handling
+from fogactors.wire.topology import RETRY_STEPS_S
 
 _NULL: Final = Raw(b"null")
 
@@ -269,6 +272,8 @@ class Attempt:
         # A long store outage must not use up the attempts of every queued task.
         if error.type == StepStoreUnavailable.__name__:
             return NotRun(error.message)
+        if failure.pause is not None:
+            return _throttled(held, failure.pause, error.message)
         if error.type == Resubmitted.__name__:
             return RetryLater(error, failure.retry_after_s or 0.0, is_published=True)
 
@@ -301,6 +306,14 @@ class Attempt:
         except FogError as error:
             return self._handle_unstored_result(held, error)
         return Succeeded(stored)
+
+
+def _throttled(held: HeldTask, pause: LimitPause, reason: str) -> AttemptOutcome:
+    limit = held.definition.limit
+    if limit is None:  # The task passes through one delay queue, which must not be too short.
+        return Postponed(next((step for step in RETRY_STEPS_S if step >= pause.delay_s), pause.delay_s))
+    scope = pause.scope or ("key" if limit.per and not limit.is_fair else "limit")
+    return Returned(f"{reason}; its {scope} is paused for {pause.delay_s:g} s", LimitPause(pause.delay_s, scope))
 
 
 def _bad_arguments(held: HeldTask, error: TaskArgumentError) -> AttemptOutcome:

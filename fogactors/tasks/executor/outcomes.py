@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Raw, Struct
 
+from fogactors.tasks.define.retry import LimitPause
 from fogactors.wire.messages import ErrorInfo, Reason
 
 
@@ -66,10 +67,12 @@ class Crashed(Struct, frozen=True):
 class Returned(Struct, frozen=True):
     """The task has not started, and goes back to its queue so that another worker can take it immediately.
 
-    `reason` is empty if this worker is simply full, which is too common to log.
+    `reason` is empty if this worker is simply full, which is too common to log. A task that has raised `Throttled` is
+    also returned, with a `pause` for its limit.
     """
 
     reason: str = ""
+    pause: LimitPause | None = None
 
 
 class NotRun(Struct, frozen=True):
@@ -117,8 +120,10 @@ class Recycled(Struct, frozen=True):
     """The message is close to the broker's delivery limit, so it is replaced by a copy with a delivery count of 0."""
 
 
-AttemptOutcome = Succeeded | RetryLater | FailedPermanently | Cancelled | Crashed | NotRun | Mismatch
-Outcome = AttemptOutcome | Duplicate | Recorded | Returned | Postponed | Moved | Early | TooLarge | Recycled
+AttemptOutcome = (
+    Succeeded | RetryLater | FailedPermanently | Cancelled | Crashed | NotRun | Mismatch | Returned | Postponed
+)
+Outcome = AttemptOutcome | Duplicate | Recorded | Moved | Early | TooLarge | Recycled
 
 CONCLUSIVE: Final = (Succeeded, RetryLater, FailedPermanently, Cancelled, Recorded)
 """The outcomes that conclude an attempt. After any other outcome, the same attempt still has to run."""

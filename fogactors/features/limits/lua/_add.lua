@@ -9,10 +9,11 @@ local spare_bytes
 local latest_position = math.floor((now + CLOCK_ERROR_S) * 1e6) -- A later time comes from a wrong clock.
 
 -- Returns whether the budget allows another task. The largest keys and limits reach their thresholds first.
-local function has_room(state, limit, size)
+local function has_room(key, size)
+  local state, limit = load_key(key)
   spare_bytes = spare_bytes or rest_of_share(SHARE, tonumber(call('HGET', USAGE, 'bytes')) or 0)
   local spare = spare_bytes - added_bytes
-  local can_start = state.waiting == 0 and not is_full(state, limit) and next_after(state.turn, limit.interval) <= now
+  local can_start = state.waiting == 0 and key_due(key) <= now
   if can_start and limit.interval < 1 and not next(limit.queues) then return true end -- Its memory use is brief.
   return state.waiting * size < spare and limit.bytes < (can_start and 8 or 2) * spare
 end
@@ -34,18 +35,19 @@ local function add(task, body)
   if stored then return stored.digest == task.digest and stored.position or 0 end
 
   local limit = load_limit(limit_name_of(task.key))
-  if limit.is_unowned then
-    for name, value in pairs(task.rule or {}) do limit[name] = value end
-    limit.is_unowned = nil
-  end
+  if limit.is_unowned then apply_rule(limit_name_of(task.key), task.rule or NO_RULE) end
   local state = load_key(task.key)
   task.size = #body + TASK_BYTES
-  if not has_room(state, limit, task.size) then
+  if not has_room(task.key, task.size) then
     limit.overflows_until = now + MAX_OVERFLOW_DELAY_S
     return 0
   end
 
   task.position = task.position and math.min(task.position, latest_position) or next_position(state, task)
+  if (limit.debounce or 0) > 0 and (state.waiting == 0 or task.position >= state.position) then
+    state.oldest_at = state.waiting > 0 and state.oldest_at or now
+    state.newest_at = now
+  end
   state.position = math.max(state.position, task.position)
   state.label = task.label
   task.label = nil

@@ -1,9 +1,8 @@
--- Functions that claim tasks and release them. A permit is `<key>\n<holder> <turn> <digest> <task ID>`.
+-- Functions that issue permits and release them. A permit is `<key>\n<holder> <turn> <digest> <task ID>`.
 
 --- @include limits/_damage
---- @import fogactors.features.limits.store: BODIES, CATCH_UP_S, CLAIMS, DISMISSED, EXTRA_KEYS, READY, RESERVED_S
---- @import fogactors.features.limits.store: HOLDER_CHANNEL, KEY_STATES, LISTS, SILENCE_S, SMOOTHING, TASKS
---- @import fogactors.wire.messages: GUARANTEE_EVERY
+--- @import fogactors.features.limits.store: BODIES, CLAIMS, DISMISSED, HOLDER_CHANNEL, READY, SILENCE_S
+--- @import fogactors.features.limits.store: SMOOTHING, TASKS
 
 local function parse(permit)
   local key, turn, digest, id = string.match(permit, '^([^\n]*)\n%S+ (%S+) (%S+) (.*)')
@@ -39,18 +38,32 @@ local function has_rival(key, queue)
   return #ready > 1 or #ready == 1 and ready[1] ~= key
 end
 
+-- Compensates a key for a claim that did not start.
+local function return_turn(key, queue)
+  local state, limit = load_key(key)
+  if limit.is_fair then
+    state.round = state.round and state.round - 1 / weight_of(key)
+  elseif has_rival(key, queue) then
+    add_count(state, 'unused_turns', 1)
+  end
+end
+
 -- Releases a permit. If its task has not finished, the task returns to its position in its list.
 local function release(permit, has_started, has_failed, is_finished, keeps_deadline)
   if call('ZREM', CLAIMS, permit) == 0 then return end
   local key, turn = parse(permit)
   if key ~= '' then
-    local state, limit = load_key(key)
-    state.running = math.max(0, state.running - 1)
+    local _, limit = load_key(key)
+    for _, quota in ipairs(quotas_of(key)) do
+      local usage = quota.usage
+      usage.running = math.max(0, (usage.running or 0) - 1)
+      if not has_started and usage.turn == turn then -- An unused turn does not count toward the rate.
+        usage.turn = turn - quota.interval
+        usage.start = usage.start == turn and usage.turn or usage.start
+      end
+    end
     if has_started and is_finished then
       limit.run_s = (limit.run_s or now - turn) * (1 - SMOOTHING) + (now - turn) * SMOOTHING
-    elseif not has_started and state.turn == turn then -- An unused turn does not count toward the rate.
-      state.turn = turn - limit.interval
-      state.start = state.start == turn and state.turn or state.start
     end
   end
 
@@ -64,16 +77,24 @@ local function release(permit, has_started, has_failed, is_finished, keeps_deadl
   if task.is_replaced then return dismiss(task, now) end
   update_list('ZADD', task)
   watch(task)
-  if key ~= '' and not has_started and not has_failed and has_rival(key, task.queue) then
-    add_count(states[key], 'unused_turns', 1)
-  end
+  if key ~= '' and not has_started and not has_failed then return_turn(key, task.queue) end
+end
+
+-- Prevents the starts of a permit's key or limit for a time. A longer pause stays in effect.
+local function pause(permit, scope, pause_s)
+  local key = parse(permit)
+  local state, limit = load_key(key)
+  local usage = scope == 'limit' and limit or state
+  if now + pause_s <= (usage.paused_until or 0) then return end
+  usage.paused_until = now + pause_s
+  usage.pause_s = pause_s
 end
 
 -- Releases a permit that has expired, unless it only orders the tasks and its holder is still connected. The holder may
 -- be running a call that holds the GIL, so it gets as long as the broker would allow.
 local function expire(permit)
   local key = parse(permit)
-  local task = key ~= '' and load_limit(limit_name_of(key)).at_once == 0 and task_of(permit)
+  local task = key ~= '' and not restrictions_of(key) and task_of(permit)
   local expired_at = tonumber(call('ZSCORE', CLAIMS, permit))
   if task and expired_at and math.abs(expired_at - (task.spared_until or 0)) > STEP then
     local holder = string.match(permit, '\n(%S+)%.')
@@ -95,7 +116,9 @@ local function issue(task, key, turn, request)
   local body = call('HGET', BODIES, task.id) or corrupt(BODIES)
   call('ZADD', CLAIMS, now + request.lease_s, permit)
   if is_watched(task) then call('ZREM', DISMISSED .. task.queue, task.id) end
-  claims[#claims + 1] = {permit, texts[task], body, limit.at_once, limit.is_unowned and 1 or 0}
+  local is_exclusive, is_paced = restrictions_of(task.key)
+  local flags = {is_exclusive and 1 or 0, is_paced and 1 or 0, limit.is_unowned and 1 or 0}
+  claims[#claims + 1] = {permit, texts[task], body, flags}
 end
 
 -- Claims a waiting or replaced task regardless of its limit, so that it can be settled without running.
@@ -112,102 +135,4 @@ local function dismiss_now(id, request)
   store(TASKS, id, task)
   watch(task)
   schedule(task.key)
-end
-
--- A priority that has been skipped too often goes first, as in the executor.
-local function rank(state, head)
-  local skipped = state.skipped[tostring(head.level)] or 0
-  return skipped >= GUARANTEE_EVERY - 1 and -skipped or head.level
-end
-
--- Returns the time until which a key's last permit is reserved for its task in another queue.
-local function reserved_until(key, state, limit, head, heads)
-  local latest = 0
-  for queue, other in pairs(heads) do
-    local is_older = other.level == head.level and other.position < head.position
-    if is_older and limit.at_once == 1 then -- A task that will never run must not block the key if it has no worker.
-      local task = load(TASKS, other.id, 'key') or corrupt(TASKS)
-      latest = math.max(latest, (task.expires or math.huge) + RESERVED_S)
-    elseif is_older or rank(state, other) < rank(state, head) then
-      -- The score stays the same if that queue has no free worker, so such a queue delays the key only once.
-      latest = math.max(latest, (tonumber(call('ZSCORE', READY .. queue, key)) or 0) + RESERVED_S)
-    end
-  end
-  return latest
-end
-
-local function count_skips(state, head, heads)
-  local skipped = {}
-  for _, other in pairs(heads) do
-    local level = tostring(other.level)
-    if other.level ~= head.level then skipped[level] = (state.skipped[level] or 0) + 1 end
-  end
-  state.skipped = skipped
-end
-
--- Claims the next task of a key if its limit allows. Returns the time at which the key is next due, or infinity.
-local function serve(key, queue, request)
-  if not states[key] and not call('HGET', KEY_STATES, key) then return math.huge end
-  local state, limit = load_key(key)
-  if not state.queues[queue] or is_full(state, limit) then return math.huge end
-  local due = next_after(state.turn, limit.interval)
-  if due > horizon then return due end
-
-  local heads = {}
-  for each in pairs(state.queues) do heads[each] = head_of(key, each, call) or corrupt(LISTS) end
-  local head = heads[queue]
-  local task = load(TASKS, head.id, 'key') or corrupt(TASKS)
-  -- A task with payloads starts after its download, so `pace` records its start.
-  if not task.has_payloads then due = math.max(due, next_after(state.start, limit.interval)) end
-  local turn = now - due < CATCH_UP_S and due or now
-  if state.running + 1 == limit.at_once or turn + limit.interval > horizon then
-    due = math.max(due, reserved_until(key, state, limit, head, heads))
-  end
-  if due > horizon then return due end
-
-  if not update_list('ZREM', task) then corrupt(TASKS) end
-  count_skips(state, head, heads)
-  state.running = state.running + 1
-  state.turn = turn
-  if not task.has_payloads then state.start = turn end
-  issue(task, key, turn, request)
-  schedule(key, queue)
-  if not state.queues[queue] or is_full(state, limit) then return math.huge end
-  return next_after(turn, limit.interval)
-end
-
--- Gives a key its turn, and the turns of its claims that did not start. Stops once there are `wanted` claims.
--- Returns the time at which the key is next due, or false if it keeps its place because it has not had its turn yet.
-local function take_turn(key, queue, request, wanted)
-  while #claims < wanted do
-    local before = #claims
-    local due = serve(key, queue, request)
-    if #claims == before or not states[key].unused_turns then return due end
-    add_count(states[key], 'unused_turns', -1)
-    if due > horizon then return due end
-  end
-  return false
-end
-
--- Claims up to `count` tasks from a queue. Its keys take turns, in the order in which they became ready.
-local function claim(queue, count, request)
-  local ready = READY .. queue
-  local page = call('ZRANGE', ready, '-inf', horizon, 'BYSCORE', 'LIMIT', 0, count + EXTRA_KEYS, 'WITHSCORES')
-  local rotation, scores = {}, {}
-  for i = 1, #page, 2 do rotation[#rotation + 1] = page[i] end
-  local back, wanted = math.max(now, tonumber(page[#page]) or 0), #claims + count
-  for _, key in ipairs(rotation) do
-    if #claims == wanted then break end
-    local due = guarded(limit_prefix_of(key), take_turn, key, queue, request, wanted)
-    if due == false then break end
-    scores[key] = due or math.huge
-    if scores[key] <= horizon then
-      back = back + STEP
-      scores[key] = back
-      rotation[#rotation + 1] = key
-    end
-  end
-  for key, score in pairs(scores) do
-    if score == math.huge then call('ZREM', ready, key) else call('ZADD', ready, score, key) end
-  end
 end

@@ -56,6 +56,7 @@ local function reset_limits(prefix)
   if limit_prefix_of(prefix) then names[limit_name_of(prefix)] = true end
   for name in pairs(names) do
     if starts_with(name .. ' ', prefix) then
+      for queue in pairs((limits[name] or {}).queues or {}) do call('UNLINK', turns_of(name, queue)) end
       limits[name] = new_limit()
       limits[name].reset_at = now
       call('UNLINK', STARTS .. name)
@@ -76,6 +77,7 @@ local function guarded(prefix, work, ...)
   if is_done then return result end
   if not prefix or type(result) == 'table' and (result.rejection or result.is_shared) then error(result, 0) end
 
+  if type(result) == 'table' and result.is_shared == false then call('UNLINK', result.corrupt_key) end
   delete_tasks(prefix)
   delete_keys(prefix)
   reset_limits(prefix)

@@ -6,6 +6,13 @@ local time = redis.call('TIME')
 local now = time[1] + time[2] / 1e6
 
 local function limit_name_of(key) return string.match(key, '^(.*) ') end
+
+-- Returns the member of `CANCELLED_KEYS` that applies to a task.
+local function cancellation_of(task)
+  local service, hash = string.match(task.key, '^(%S*) %S+ (.*)')
+  return service .. ' ' .. string.match(task.per or '', '[^.]*$') .. ' ' .. hash
+end
+
 local function list_prefix(key, queue) return key .. '\n' .. queue .. '\n' end
 
 -- Returns the first task in one of a key's lists, or nil if the list is empty.

@@ -8,22 +8,13 @@
 
 local since, prefix = now - uptime_s, service .. ' '
 
-local function apply(name, rule, is_unowned)
-  local limit = load_limit(name)
-  for field, value in pairs(rule) do
-    if limit[field] ~= value and next(limit.queues) then limit.cursor = '0' end
-    limit[field] = value
-  end
-  limit.is_unowned = is_unowned
-end
-
 -- Releases the tasks of a limit that no worker has defined for a while, and lets `save` delete it once it is unused.
 local function retire_if_unowned(name)
   local record = load(OWNERS, name, 'since') or {owner = '', since = 0, at = now, expires = now}
   store(OWNERS, name, record)
   local limit = load_limit(name)
   if now >= record.expires + UNOWNED_S and (next(limit.queues) or limit.bytes <= 0) then
-    apply(name, {at_once = 0, interval = 0, keep_latest = 0}, true)
+    apply_rule(name, NO_RULE, true)
   end
 end
 
@@ -54,8 +45,20 @@ local function announce(name, rule)
   if old.at > now then load_limit(name).cursor = '0' end -- The store's clock was set back.
   if old.owner == owner or since >= old.since or now >= old.expires or old.at > now then
     call('HSET', OWNERS, name, encode({owner = owner, since = since, at = now, expires = now + ttl_s}))
-    apply(name, rule)
+    apply_rule(name, rule)
   end
+end
+
+-- Recounts the permits of a fair limit, and schedules it. It may have had permits before it counted them.
+local function review_gate(name)
+  local limit = load_limit(name)
+  if limit.is_fair and limit.at_once > 0 then
+    limit.running = 0
+    for _, permit in ipairs(call('ZRANGE', CLAIMS, 0, -1)) do
+      if starts_with(permit, name .. ' ') then limit.running = limit.running + 1 end
+    end
+  end
+  schedule_gate(name)
 end
 
 -- Detects the loss of some of the store keys, which would otherwise leave tasks waiting forever.
@@ -119,6 +122,7 @@ return run(function()
   for name in pairs(stored) do
     if not rules[name] then guarded(name .. ' ', retire_if_unowned, name) end
     if load_limit(name).cursor then guarded(name .. ' ', reschedule, name, limits[name]) end
+    guarded(name .. ' ', review_gate, name)
     local limit = limits[name]
     for queue in pairs(limit.queues) do queues[#queues + 1] = queue end
     has_tasks = has_tasks or limit.bytes > 0

@@ -1,8 +1,9 @@
 -- Carries out a `Request`: releases permits, adds tasks, and claims more. Returns the fields of `Reply`.
 
 --- @include limits/_add
---- @include limits/_claim
---- @import fogactors.features.limits.store: BATCH, CLAIMS, DISMISSED, LAST_CLAIMS, READY, TASKS
+--- @include limits/_turns
+--- @import fogactors.features.limits.store: BATCH, CANCELLED, CANCELLED_KEYS, CLAIMS, DISMISSED, LAST_CLAIMS
+--- @import fogactors.features.limits.store: READY, TASKS
 --- @args request:json, bodies:list
 
 local last_key, is_due = LAST_CLAIMS .. request.holder, {}
@@ -11,6 +12,7 @@ for _, name in ipairs(request.due) do is_due[name] = true end
 local own_limits = request.service .. ' '
 
 local function settle(report)
+  if report.pause then pause(report.permit, report.pause.scope, report.pause.delay_s) end
   if report.is_finished then finish(report.permit) end
   if not report.is_kept then
     release(report.permit, report.has_started, report.has_failed, report.is_finished, report.keeps_deadline)
@@ -28,6 +30,17 @@ local function release_permits(last)
     end
   end
 end
+
+local has_cancelled_keys
+
+-- Returns whether a task's key was cancelled after the task had been submitted.
+local function is_cancelled(task)
+  if not task.created then return false end
+  if has_cancelled_keys == nil then has_cancelled_keys = call('ZCARD', CANCELLED_KEYS) > 0 end
+  return has_cancelled_keys and task.created <= (tonumber(call('ZSCORE', CANCELLED_KEYS, cancellation_of(task))) or 0)
+end
+
+local function add_unless_cancelled(task, body) return is_cancelled(task) and CANCELLED or add(task, body) end
 
 local function take_dismissed(id, queue)
   local task = load(TASKS, id, 'key')
@@ -58,7 +71,7 @@ return run(function()
 
   local positions = {}
   for i, task in ipairs(request.entries) do
-    positions[i] = guarded(limit_prefix_of(task.key), add, task, bodies[i]) or 0
+    positions[i] = guarded(limit_prefix_of(task.key), add_unless_cancelled, task, bodies[i]) or 0
   end
   local backup_id = #positions > 0 and add_backup(request.service, request.holder .. '.' .. request.number) or ''
   for _, id in ipairs(request.dismissals) do guarded(own_limits, dismiss_now, id, request) end

@@ -5,14 +5,17 @@
 
 local function pace()
   local key, turn = parse(permit)
-  local state, limit = load_key(key)
-  local due = state.start == turn and now or next_after(state.start, limit.interval) -- Its own claim was not a start.
-  if due <= now then
-    state.start = now
-  else
-    state.turn = math.max(state.turn or 0, due) -- Reserve the next allowed start for this task.
+  local quotas, latest = quotas_of(key), now
+  for _, quota in ipairs(quotas) do
+    local usage = quota.usage
+    local due = usage.start == turn and now or next_after(usage.start, quota.interval) -- Its own claim was not a start.
+    if due > now then usage.turn = math.max(usage.turn or 0, due) end -- Reserve the next allowed start for this task.
+    latest = math.max(latest, due)
   end
-  return math.max(0, due - now)
+  if latest == now then
+    for _, quota in ipairs(quotas) do quota.usage.start = now end
+  end
+  return latest - now
 end
 
 return run(function()

@@ -2,7 +2,7 @@
 -- cursor.
 
 --- @include limits/_damage
---- @import fogactors.features.limits.store: BATCH, DISMISSED, IDLE, LIMITS, READY, STARTS, SWEEPS
+--- @import fogactors.features.limits.store: BATCH, DISMISSED, IDLE, LIMITS, OVERRIDES, READY, STARTS, SWEEPS
 --- @args service, cursor, queues:list
 
 local function is_own(name) return string.sub(name, 1, #service + 1) == service .. ' ' end
@@ -31,6 +31,9 @@ return run(function()
     end
   end
   if not has_tasks then
+    for _, name in ipairs(call('HKEYS', OVERRIDES)) do
+      if is_own(name) then call('HDEL', OVERRIDES, name) end
+    end
     for _, queue in ipairs(queues) do call('UNLINK', READY .. queue, DISMISSED .. queue) end
     call('HDEL', SWEEPS, service)
   end

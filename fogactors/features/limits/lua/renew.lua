@@ -8,8 +8,10 @@
 local function renew(permit)
   local key = parse(permit)
   if not call('ZSCORE', CLAIMS, permit) then
-    if key == '' or is_full(load_key(key)) then return true end
-    states[key].running = states[key].running + 1
+    if key == '' then return true end
+    local quotas = quotas_of(key)
+    if quota_due(quotas[1]) == math.huge or quota_due(quotas[2]) == math.huge then return true end
+    for _, quota in ipairs(quotas) do quota.usage.running = (quota.usage.running or 0) + 1 end
     local task = task_of(permit)
     if task then update_list('ZREM', task) end
   end

@@ -392,7 +392,7 @@ def _describe_failure(
     release_locals(error)
     failure = classify(unwrap_step_outage(error), policy)
     reported = interceptor.reported if interceptor else {}
-    return Failed(failure.error, failure.retryable, failure.retry_after_s, failure.reason, reported)
+    return Failed(failure.error, failure.retryable, failure.retry_after_s, failure.reason, failure.pause, reported)
 
 
 if __name__ == "__main__":
