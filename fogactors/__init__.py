@@ -44,6 +44,7 @@ lazy from fogactors.features.flows.define import Flow, chain, gather
 lazy from fogactors.features.flows.handle import FlowHandle
 lazy from fogactors.features.flows.results import FlowFailure, Outcome, Results
 lazy from fogactors.features.history.search import TaskSummary
+lazy from fogactors.features.limits.overrides import Override as LimitOverride
 lazy from fogactors.features.messaging.event import Event
 lazy from fogactors.features.messaging.events import EventBus
 lazy from fogactors.features.messaging.rpc_client import RPCClient
@@ -110,6 +111,7 @@ __all__ = [
     "RetryableError",
     "Service",
     "SharedLimit",
+    "LimitOverride",
     "Skip",
     "Throttled",
     "TaskCall",

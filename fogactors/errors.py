@@ -395,6 +395,10 @@ class ScheduleError(ConfigError):
     """A schedule is invalid, does not exist, or does not allow the requested change."""
 
 
+class LimitError(ConfigError):
+    """A limit or a field does not exist, or an override is invalid."""
+
+
 class DeadLetterMissing(FogError):
     """No dead letter has this ID, or the dead letter is older than the stream's retention period."""
 

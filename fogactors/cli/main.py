@@ -28,6 +28,7 @@ _PANELS: Final = {
         "task": "task",
         "flow": "flow",
         "schedule": "schedule",
+        "limit": "limit",
         "dlq": "dlq",
         "actor": "actor",
     },

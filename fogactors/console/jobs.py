@@ -71,6 +71,7 @@ class BulkJob:
         query: The URL query of the list in which the items were chosen.
         criteria: The filter that selected the items, or `None` if the operator selected them.
         left_out: The items that the action cannot change, by reason.
+        summary: A sentence about the effect of the action, in addition to the number of items.
         notes: Explanations of why items were skipped or failed.
     """
 
@@ -84,6 +85,7 @@ class BulkJob:
     left_out: dict[str, str]
     state: Literal["preview", "running", "stopped", "done"] = "preview"
     done: int = 0
+    summary: str = ""
     notes: list[str] = field(default_factory=list[str])
 
     def note(self, text: str) -> None:

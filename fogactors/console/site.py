@@ -32,7 +32,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from fogactors.console import actions, forms, jobs, obstacles, pages
+from fogactors.console import actions, forms, jobs, limits, obstacles, pages
 from fogactors.console.access import Access, relative_url
 from fogactors.console.monitor import Monitor
 from fogactors.console.pages import Query, Values, View
@@ -41,6 +41,7 @@ from fogactors.features.history.index import FINAL_STATES, ROWS
 from fogactors.ops import formats
 from fogactors.ops.formats import backlog_text, count_of, memory_text, offloaded_text
 from fogactors.ops.nodes import condition_of
+from fogactors.ops.overrides import override_text
 from fogactors.ops.problems import problems_with_areas
 from fogactors.util.clock import loop_time
 from fogactors.util.text import printable
@@ -98,7 +99,7 @@ class ConsoleApp:
         )
         filters: Any = (formats.clock, formats.indented, number, span, formats.unix, memory_text)
         filters += (formats.described, formats.limit_text, backlog_text, offloaded_text, condition_of, count_of)
-        filters += (formats.release_text, formats.transfer_text, shlex.quote)
+        filters += (formats.release_text, formats.transfer_text, override_text, shlex.quote)
         shared: Any = {
             "url": self._url,
             "flow_of": pages.flow_of,
@@ -121,6 +122,7 @@ class ConsoleApp:
             pages.task,
             pages.flow,
             pages.queues,
+            limits.limits,
             pages.workers,
             pages.letters,
             pages.letter,
@@ -140,6 +142,7 @@ class ConsoleApp:
             "/logout": self._sign_out,
             "/preview": self._preview,
             "/job": self._start_or_stop,
+            "/limits": self._change_limit,
             "/letter": partial(self._send_form, pages.letter, forms.edit),
             "/submit": partial(self._send_form, pages.submit, forms.submit),
         }
@@ -326,6 +329,26 @@ class ConsoleApp:
             self._log(job.user, f"{job.action.verb.lower()} {job.action.subject.noun}", job.ids)
             self._background.start_soon(job.run, self._monitor)
         return RedirectResponse(self._url("/job", id=form["id"]), 303)
+
+    async def _change_limit(self, request: Request) -> Response:
+        """Set or remove an override, or preview the cancellation of a key. On error, show the form again."""
+        form = await _form(request)
+        user = self._name(request)
+        action = form.get("action", "")
+        changes = {"set": limits.set_override, "remove": limits.remove_override}
+        try:
+            if action == "cancel":
+                key = await limits.selected_key(self._monitor, form)
+                job = await jobs.preview(self._monitor, limits.CANCEL_KEY, QueryParams(), [key])
+                return RedirectResponse(self._url("/job", id=self._jobs.add(job)), 303)
+            if action not in changes:
+                raise HTTPException(400, "unknown action")
+            await changes[action](self._monitor, form)
+        except ConfigError as error:
+            values = await limits.limits(self._monitor, form)
+            return self._render(request, "limits", {**values, "error": str(error), "form": form}, 400)
+        self._log(user, f"{action} override", [f"{form.get('limit', '')} {form.get('key', '')}".rstrip()])
+        return RedirectResponse(self._url("/limits"), 303)
 
     async def _send_form(
         self, view: View, act: Callable[[Monitor, str, Query], Awaitable[str]], request: Request

@@ -1,6 +1,6 @@
 """The client that a program at an edge site uses for a service that runs at the center."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import takewhile
@@ -32,6 +32,7 @@ from fogactors.wire.operations import CallRequest, Operation
 from fogactors.wire.work import actor_queue, work_topology
 lazy from fogactors.features.history.index import TaskFilter
 lazy from fogactors.features.history.search import TaskSummary
+lazy from fogactors.features.limits.manage import KnownLimit, LimitClient
 lazy from fogactors.features.schedules.manage import ScheduleClient
 
 
@@ -137,6 +138,9 @@ class SiteClient(RelayClient, LocalClient):
 
     def schedules(self) -> ScheduleClient:
         raise self.rejection("manage its schedules")
+
+    def limits(self, declared: Sequence[KnownLimit]) -> LimitClient:
+        raise self.rejection("manage its limits")
 
     async def find_tasks(self, wanted: TaskFilter, limit: int) -> list[TaskSummary]:
         raise self.rejection("search its history")

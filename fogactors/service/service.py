@@ -63,6 +63,7 @@ lazy from fogactors.service.blocking.testing import KitContext, running_in_kit
 lazy from fogactors.service.link import settings_of
 lazy from fogactors.service.nodes import Node
 lazy from fogactors.service.rpc import RemoteFunction
+lazy from fogactors.service.limits import Limits
 lazy from fogactors.service.schedules import Schedules
 lazy from fogactors.tasks.define.retry import RetryPolicy
 lazy from fogactors.wire.sites import UplinkStatus
@@ -280,6 +281,17 @@ class Service:
         To define a schedule in code, use `every`.
         """
         return Schedules(self, self.internals.send)
+
+    @cached_property
+    def limits(self) -> Limits:
+        """The service's limits, which you can override at run time, and whose keys you can cancel.
+
+        The service must be connected before you call these methods::
+
+            await shop.limits.set(sync, key="acme", rate="20/s")
+            await shop.limits.cancel(tenant="acme")
+        """
+        return Limits(self.internals)
 
     def on[F: Callable[..., Any]](
         self,

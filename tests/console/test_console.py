@@ -50,6 +50,7 @@ PAGES = (
     "/task",
     "/flow",
     "/queues",
+    "/limits",
     "/workers",
     "/trees",
     "/letters",
@@ -62,7 +63,7 @@ PAGES = (
     "/submit",
     "/job",
 )
-POSTS = ("/preview", "/job", "/letter", "/submit")
+POSTS = ("/preview", "/job", "/letter", "/submit", "/limits")
 KEYS = (
     "id",
     "q",

@@ -3,7 +3,7 @@
 from fogactors import Service
 
 SHARED = {"submit", "submit_many", "submit_each", "handle", "flow", "results", "as_completed", "publish"}
-SHARED |= {"nodes", "uplink", "actor_keys", "find_tasks"}
+SHARED |= {"nodes", "uplink", "actor_keys", "find_tasks", "limits"}
 
 
 def public_members(instance: object) -> set[str]:

@@ -9,6 +9,7 @@ from fogactors.errors import FogError, UsageError
 from fogactors.features.flows.handle import FlowHandle
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
+from fogactors.service.blocking.limits import BlockingLimits
 from fogactors.service.blocking.loop import check_thread
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.prefetch import SubmissionOrder
@@ -206,6 +207,11 @@ class BlockingService(Facade["Service"]):
                 with suppress(FogError):
                     self.run_in_loop(lambda _: batches.aclose())
             raise
+
+    @property
+    def limits(self) -> BlockingLimits:
+        """The service's limits. See `Service.limits`."""
+        return BlockingLimits(self)
 
     def find_tasks(
         self,

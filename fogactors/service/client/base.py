@@ -1,7 +1,7 @@
 """The interface that every client implements."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from msgspec import Raw
@@ -14,6 +14,7 @@ lazy from fogactors.features.flows.model import FlowState, ResultPage, StepStatu
 lazy from fogactors.features.flows.submit import FlowSubmission
 lazy from fogactors.features.history.index import TaskFilter
 lazy from fogactors.features.history.search import TaskSummary
+lazy from fogactors.features.limits.manage import KnownLimit, LimitClient
 lazy from fogactors.features.schedules.manage import ScheduleClient
 lazy from fogactors.service.nodes import Node
 lazy from fogactors.tasks.define.handle import Handle
@@ -151,6 +152,10 @@ class Client:
     def schedules(self) -> ScheduleClient:
         """Return the client that manages schedules."""
         raise self.rejection("manage schedules")
+
+    def limits(self, declared: Sequence[KnownLimit]) -> LimitClient:
+        """Return the client that manages limits, given those that this process defines."""
+        raise self.rejection("manage limits")
 
     async def find_tasks(self, wanted: TaskFilter, limit: int) -> list[TaskSummary]:
         """Search the history. See `Service.find_tasks`."""

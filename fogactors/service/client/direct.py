@@ -1,6 +1,6 @@
 """The client of a process that is connected to the service's broker and store."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -51,6 +51,7 @@ lazy from fogactors.features.flows.relayed import FlowOutline
 lazy from fogactors.features.flows.submit import FlowSubmission, FlowSubmitter
 lazy from fogactors.features.history.index import TaskFilter
 lazy from fogactors.features.history.search import TaskSearch, TaskSummary
+lazy from fogactors.features.limits.manage import KnownLimit, LimitClient
 lazy from fogactors.features.schedules.manage import ScheduleClient
 lazy from fogactors.runtime.config.settings import Settings
 lazy from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
@@ -242,6 +243,9 @@ class DirectClient(Client):
         if self.scheduler is None:
             self.scheduler = ScheduleClient(self.store)
         return self.scheduler
+
+    def limits(self, declared: Sequence[KnownLimit]) -> LimitClient:
+        return LimitClient(self.store, self.service, self.submitter.results.cancel_without_reply, declared)
 
     @cached_property
     def _search(self) -> TaskSearch:
