@@ -132,6 +132,5 @@ class Limits:
             raise LimitError(
                 f"task {limit.name} has no limit to override; define it with rate, at_once, per, fair or limit "
                 f"(tasks with a limit: {', '.join(tasks) or 'none'})",
-                code="unknown_limit",
             )
         return limit.limit.name

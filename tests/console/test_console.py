@@ -22,6 +22,7 @@ from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.console.actions import ACTIONS
 from fogactors.features.flows.submit import FlowSubmitter
+from fogactors.features.limits.store import LimitStore
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.instance import Instance
 from fogactors.store.results import duplicate_result
@@ -306,6 +307,32 @@ async def test_lost_node_can_be_forgotten(up, operator):
         assert "north" not in [node.name for node in await store.nodes.read([])]
 
 
+async def test_override_can_be_set_and_removed(operator):
+    await operator.sees("/limits", "shop/shop.remind order 1/h")
+    form = {"limit": "shop/shop.remind", "key": EVIL}
+    rejected = await operator.post("/limits", data={**form, "action": "set", "at_once": "many"})
+    assert (rejected.status_code, text_of(rejected)) == (400, Mentions("at_once", "many"))
+    page = await operator.post("/limits", data={**form, "action": "set", "rate": "7/s"})
+    assert_harmless(page)
+    assert "7/s Remove" in text_of(page)
+    assert "No overrides" in text_of(await operator.post("/limits", data={**form, "action": "remove"}))
+
+
+async def test_key_is_cancelled_after_a_preview(up, operator):
+    ids = await up.submit(shop.remind, "a=b/c", "a=b/c")
+    async with open_store(up.services) as store:
+
+        async def is_one_waiting() -> bool:
+            entries = [await LimitStore(store).entry(id_) for id_ in ids]
+            return len(await store.results(ids)) == 1 and entries.count(None) == 1
+
+        await eventually(is_one_waiting, "the first run")
+        preview = await operator.post("/limits", data={"action": "cancel", "field": "shop/order", "value": "a=b/c"})
+        assert text_of(preview) == Mentions("nothing has changed", "shop/order=a=b/c")
+        assert "cancelled: 1." in await operator.confirm(preview)
+        assert {result.state for result in await store.results(ids)} == {"succeeded", "cancelled"}
+
+
 async def test_schedule_can_be_paused_triggered_and_resumed(operator):
     await operator.sees("/schedules", "-02-29 01:30:00")
     await operator.act("pause-schedules", id="shop/report")
@@ -585,6 +612,12 @@ async def test_hostile_queries_and_forms_cause_no_server_error(operator, value):
         assert_harmless(await operator.get(f"{page}?{urlencode(flow | {key: value})}"))
     forms = [(path, everything) for path in POSTS]
     forms += [("/submit", {**everything, "task": "shop/shop.checkout"}), ("/login", {"password": TOKEN, "next": value})]
+    limit = {"limit": "shop/shop.remind", "field": "shop/order"}
+    forms += [
+        ("/limits", {"action": action, **limit, key: value})
+        for action in ("set", "remove", "cancel")
+        for key in ("limit", "key", "rate", "at_once", "weight", "field", "value")
+    ]
     forms += [
         ("/preview", {"action": name, "id": value, "filter": value, "scope": scope})
         for name in ACTIONS

@@ -121,7 +121,6 @@ class LimitClient:
             fields = {limit_id(limit.service, name) for limit in limits for name in limit.fields}
             raise LimitError(
                 f"no task of {self._title} has a per or fair option that ends in {field!r:.120}; {_hint(fields)}",
-                code="unknown_field",
             )
 
     async def cancel(self, field: str, value: object) -> int:
@@ -181,12 +180,11 @@ class LimitClient:
         matches = [limit for limit in own if limit.name == name] or [limit for limit in own if name in limit.paths]
         if not matches:
             hint = _hint(limit.id for limit in known)
-            raise LimitError(f"{self._title} has no limit {name!r:.120}; {hint}", code="unknown_limit")
+            raise LimitError(f"{self._title} has no limit {name!r:.120}; {hint}")
         limit = matches[0]
         if key is not None and not limit.fields:
             raise LimitError(
                 f"limit {limit.id} has no keys, because its tasks have no per or fair option; omit the key",
-                code="no_keys",
             )
         return limit
 

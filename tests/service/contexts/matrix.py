@@ -13,6 +13,7 @@ class Effect(StrEnum):
     AT_CENTER = "At the center"
     FROM_SITE = "From its site"
     NOT_SAVED = "Not saved"
+    NOT_IN_PROCESS = "Error with `process=True`"
     ERROR = "Error"
 
 
@@ -26,10 +27,11 @@ OPERATIONS = {
     "query": "`ask` with a query",
     "publish": "`publish`",
     "call": "Call a remote function",
+    "limits": "The methods of `limits`",
     "step": "`ctx.step`",
     "progress": "`ctx.progress`",
 }
-WITHOUT_FILES = ("cancel", "progress")
+WITHOUT_FILES = ("cancel", "limits", "progress")
 
 COLUMNS = {
     "Client or handler": ("client", "handler", "function"),
@@ -54,6 +56,7 @@ EFFECTS = {
     "query": _REQUEST,
     "call": _REQUEST,
     "cancel": _REQUEST,
+    "limits": (Effect.YES, Effect.NOT_IN_PROCESS, Effect.ERROR, Effect.ERROR, Effect.ERROR),
     "step": _OF_TASK,
     "progress": _OF_TASK,
 }

@@ -21,6 +21,7 @@ from fogactors import (
     File,
     FogError,
     Handle,
+    LimitOverride,
     RemoteError,
     Retry,
     Service,
@@ -119,6 +120,9 @@ class Target:
         async def identity(value: Value) -> Value:
             return value
 
+        @self.service.task(name="limited", per="tenant")
+        async def limited(tenant: str) -> None: ...
+
         @self.service.on(self.event_type)
         async def on_sent(event: Event[Value]) -> None:
             receive(event.data)
@@ -169,6 +173,7 @@ async def operate(cell: Cell, ctx: Context) -> object:
         "query": lambda: actor.ask(target.actor.peek, value),
         "publish": lambda: service.publish(target.event_type, value),
         "call": lambda: target.function.call(value),
+        "limits": lambda: service.limits.set("limited", key=cell.name, at_once=2),
         "step": lambda: ctx.step("receive", receive, value),
         "progress": report_progress,
     }
@@ -196,6 +201,7 @@ def operate_blocking(cell: Cell, ctx: Context) -> object:
         "query": lambda: actor.ask(target.actor.peek, value),
         "publish": lambda: service.publish(target.event_type, value),
         "call": lambda: service.call(target.function, value),
+        "limits": lambda: service.limits.set("limited", key=cell.name, at_once=2),
         "step": lambda: ctx.blocking_step("receive", receive, value),
         "progress": report_progress,
     }
@@ -208,6 +214,8 @@ def finish(cell: Cell, outcome: object) -> None:
         observation.error = str(outcome)
     elif isinstance(outcome, Value):
         observation.returned = outcome.read()
+    elif isinstance(outcome, LimitOverride):
+        observation.returned = str(outcome.key)
     elif isinstance(outcome, str):  # This is a handle.
         observation.returned = str(outcome)
     record(f"{cell.name}.observed", json.encode(observation).decode())

@@ -34,8 +34,11 @@ RUN_AT_SITE = ("site", "kept")
 
 def all_cells() -> Iterator[tuple[Cell, Effect]]:
     for operation, effects in EFFECTS.items():
-        for contexts, effect in zip(COLUMNS.values(), effects, strict=True):
+        for contexts, of_column in zip(COLUMNS.values(), effects, strict=True):
             for context in contexts:
+                effect = of_column
+                if effect is Effect.NOT_IN_PROCESS:
+                    effect = Effect.ERROR if context == "child" else Effect.YES
                 yield Cell(context, operation, has_file=False), effect
                 if operation not in WITHOUT_FILES:
                     yield Cell(context, operation, has_file=True), effect
@@ -124,6 +127,8 @@ def expected(cell: Cell, effect: Effect) -> Observation:
             return Observation(machine, reply)
         case "cancel":
             return Observation(machine, "cancelled")
+        case "limits":
+            return Observation(machine, cell.name)
         case "step":
             runs = 2 if effect is Effect.NOT_SAVED else 1
             return Observation(machine, reply, received=[f"{machine}: {cell.name}"] * runs)
@@ -147,8 +152,11 @@ def test_operation_has_the_documented_effect(observations, cell):
 @pytest.mark.services
 @pytest.mark.parametrize("cell", [cell for cell in CELLS if CELLS[cell] is Effect.ERROR], ids=lambda cell: cell.name)
 def test_unsupported_operation_suggests_an_alternative(observations, cell):
-    in_turn = {"result": "use self.ctx.submit", "ask": "use tell"}
-    advice = in_turn[cell.operation] if cell.context == "turn" else "submit a task without offload=True"
+    in_turn = {"result": "use self.ctx.submit", "ask": "use tell", "limits": "to a task"}
+    elsewhere = {"child": "process=True", "site": "submit a central task"}
+    advice = elsewhere.get(cell.context, "submit a task without offload=True")
+    if cell.context == "turn":
+        advice = in_turn[cell.operation]
     assert observations[cell.name].error == Mentions(advice)
 
 
