@@ -600,8 +600,8 @@ class Service:
     def blocking(self) -> BlockingService:
         """The synchronous interface to this service, for Flask, scripts and other code that cannot use `await`.
 
-        It provides `submit`, `submit_many`, `submit_each`, `nodes`, `handle`, `flow`, `publish` and `call`. It connects
-        on first use and is thread-safe::
+        It provides `submit`, `submit_many`, `submit_each`, `nodes`, `handle`, `flow`, `publish`, `call` and `limits`.
+        It connects on first use and is thread-safe::
 
             handle = shop.blocking.submit(charge, "order-7", 1250)
             print(handle.result(timeout=10))
