@@ -151,7 +151,8 @@ def _title(id_: str, key: str | None) -> str:
 
 
 def _to_json(known: KnownLimit) -> dict[str, Any]:
-    rule = {name: getattr(known.rule, name) for name in ("at_once", "interval_s", "keep_latest")}
+    names = ("at_once", "interval_s", "keep_latest", "is_fair", "debounce_s", "waiting")
+    rule = {name: getattr(known.rule, name) for name in names}
     return {"service": known.service, "limit": known.name, **rule, "fields": known.fields, "tasks": sorted(known.paths)}
 
 

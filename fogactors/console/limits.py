@@ -35,7 +35,9 @@ async def set_override(monitor: Monitor, form: Query) -> None:
 
 async def remove_override(monitor: Monitor, form: Query) -> None:
     service, name = split_id(form.get("limit", ""))
-    await _client(monitor, service).remove(name, form.get("key") or None)
+    key = form.get("key", "" if form.get("has_key") else None)
+    if not await _client(monitor, service).remove(name, key):
+        raise LimitError("no such override; if the list shows only part of a key, enter the whole key in the form")
 
 
 def _number(form: Query, name: str) -> int | None:

@@ -68,7 +68,7 @@ class Limits:
             key: The key whose override to remove. By default, only the override of the whole limit is removed.
 
         Returns:
-            Whether the override existed.
+            Whether there was an override or a pause.
 
         Raises:
             LimitError: The limit does not exist or has no keys.

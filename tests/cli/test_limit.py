@@ -64,8 +64,8 @@ async def test_operator_and_client_can_override_and_cancel(center, monkeypatch):
         await shop.limits.set(sync, rate="100/s")
 
         listed = json.loads((await limit("list", name, "--json")).out)
-        assert [(each["limit"], each["at_once"], each["fields"]) for each in listed["limits"]] == [
-            ("sync", 1, ["tenant"])
+        assert [(each["at_once"], each["interval_s"], each["fields"]) for each in listed["limits"]] == [
+            (1, None, ["tenant"])
         ]
         assert {each["key"] for each in listed["overrides"]} == {None, "acme"}
         assert (await limit("list")).out == Mentions(f"{name}/sync", "1 at once", "100/s", "acme", "2 at once")

@@ -10,18 +10,22 @@ from itertools import batched
 from typing import Final
 
 import anyio
-from msgspec import Struct, structs
+from msgspec import Struct, json, structs
 
 from fogactors.errors import FogError, LimitError, StoreRejected, TaskResultError, leaves
-from fogactors.features.limits.backlogs import limited_tasks
+from fogactors.features.limits.backlogs import LimitState
 from fogactors.features.limits.overrides import Override, OverrideStore
 from fogactors.store import Store
+from fogactors.store.scripts import LuaScript
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.ids import node_of
 from fogactors.wire.monitoring import LimitBacklog
 from fogactors.wire.operations import Cancellation
 
 CANCEL_BATCH: Final = 100
 """The number of tasks to cancel concurrently."""
+
+_STATES: Final = LuaScript("limits/states")
 
 type Cancel = Callable[[str], Awaitable[Cancellation]]
 """A function that cancels a task or a flow, without waiting for the executors to reply."""
@@ -32,7 +36,7 @@ class KnownLimit(Struct, frozen=True):
 
     Attributes:
         paths: The `per` or `fair` option of each task that uses the limit, by task name. It is empty without a key.
-        rule: The rule that the workers have announced, or `None` if it was not read from the store.
+        rule: The rule that the workers have announced, without overrides, or `None` if it was not read from the store.
     """
 
     service: str
@@ -61,13 +65,39 @@ def split_id(id_: str) -> tuple[str, str]:
     return (service, name) if separator else ("", id_)
 
 
+class _Declared(Struct, frozen=True):
+    at_once: int = 0
+    interval: float = 0.0
+
+
+class _State(LimitState, frozen=True):
+    """The state of a limit. If it is overridden, `declared` has the values in the code."""
+
+    declared: _Declared | None = None
+
+
 async def announced_limits(store: Store) -> list[KnownLimit]:
     """Return the limits that workers have announced, sorted by service and name."""
-    limits: dict[tuple[str, str], KnownLimit] = {}
-    for (service, task), (path, rule) in (await limited_tasks(store)).items():
-        limit = limits.setdefault((service, rule.task), KnownLimit(service, rule.task, {}, rule))
-        limit.paths[task] = path
-    return [limits[key] for key in sorted(limits)]
+    fields: list[bytes] = await _STATES.run(store.transport, "list the limits", durable=False)
+    limits: list[KnownLimit] = []
+    for id_, text in sorted(zip(fields[::2], fields[1::2], strict=True)):
+        with suppress(*BAD_VALUE):  # A corrupt limit must not hide the others.
+            service, _, name = id_.decode().partition(" ")
+            state = json.decode(text, type=_State)
+            declared = state.declared or state
+            rule = LimitBacklog(
+                service=service,
+                task=name,
+                at_once=declared.at_once or None,
+                interval_s=declared.interval or None,
+                keep_latest=state.keep_latest or None,
+                is_fair=state.is_fair,
+                debounce_s=state.debounce or None,
+                waiting=sum(state.queues.values()),
+            )
+            if paths := json.decode(state.tasks, type=dict[str, str]):
+                limits.append(KnownLimit(service, name, paths, rule))
+    return limits
 
 
 class LimitClient:
@@ -92,8 +122,8 @@ class LimitClient:
     ) -> Override:
         """Override a limit or one of its keys, and return the override, including the values that were set before."""
         limit = await self._find(name, key)
-        if rate is None and at_once is None and weight is None:
-            raise LimitError(f"limit {limit.id}: specify a rate, at_once or a weight to override")
+        if weight is not None and not limit.fields:
+            raise LimitError(f"limit {limit.id} cannot have a weight, because its tasks have no per or fair option")
         try:
             return await self._overrides.set(self._service, limit.name, key, rate=rate, at_once=at_once, weight=weight)
         except ValueError as error:
@@ -102,11 +132,12 @@ class LimitClient:
     async def remove(self, name: str, key: object | None) -> bool:
         """Remove an override, and return whether it existed."""
         try:
-            # An override can outlive its limit, so the name is checked only if no override has it.
-            if await self._overrides.remove(self._service, name, key):
-                return True
-            limit = await self._find(name, key)
-            return limit.name != name and await self._overrides.remove(self._service, limit.name, key)
+            name = (await self._find(name, key)).name
+        except LimitError:
+            if not any(override.limit == name for override in await self.list()):  # It can outlive its limit.
+                raise
+        try:
+            return await self._overrides.remove(self._service, name, key)
         except ValueError as error:
             raise LimitError(f"limit {limit_id(self._service, name)}: {error}") from None
 
