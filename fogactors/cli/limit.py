@@ -21,10 +21,10 @@ from fogactors.features.limits.manage import (
 from fogactors.features.limits.overrides import Override, OverrideStore
 from fogactors.ops.formats import limit_text
 from fogactors.ops.overrides import override_text
-from fogactors.runtime.boot import print_stderr
+from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
-from fogactors.runtime.project import remote_settings, run_loop, run_main
+from fogactors.runtime.project import remote_settings, run_main
 from fogactors.tasks.client.tracker import Tracker
 
 limit = typer.Typer(description="List and override limits, and cancel the tasks of a key.", no_args_is_help=True)

@@ -39,6 +39,7 @@ from tests.store.heartbeats import record_node, write_beat
 from tests.support.errors import Mentions
 from tests.support.fog import Fog, Services, open_store
 from tests.support.page import free_port
+from tests.support.polling import eventually
 from tests.support.tls import make_authority, make_certificate
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
