@@ -5,6 +5,7 @@ from typing import Final
 from fogactors.features.deadletters.replay import Replays
 from fogactors.features.flows.loss import repair_flows
 from fogactors.features.flows.tracking import FlowTracking
+from fogactors.features.limits import overrides as overrides  # The embedded store must define its scripts.
 from fogactors.features.limits.backlogs import WaitingTasks
 from fogactors.features.limits.unique import UniqueKeys
 from fogactors.tasks.client.hooks import ClientHooks

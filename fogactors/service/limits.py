@@ -19,7 +19,8 @@ class Limits:
     A *key* is a value of the argument that a task's `per` or `fair` option refers to. The text `"42"` and the number
     `42` are the same key.
 
-    All methods raise `StoreUnavailable` if the store is unavailable, and `UsageError` if the service is not connected.
+    All methods raise `StoreUnavailable` if the store is unavailable, `StoreRejected` if the store's user lacks the
+    permission, and `UsageError` if the service is not connected.
     """
 
     def __init__(self, service: ServiceInternals) -> None:

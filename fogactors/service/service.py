@@ -60,10 +60,10 @@ lazy from fogactors.runtime.config.settings import Settings
 lazy from fogactors.service.background import JobOptions, define_job
 lazy from fogactors.service.blocking.service import BlockingService
 lazy from fogactors.service.blocking.testing import KitContext, running_in_kit
+lazy from fogactors.service.limits import Limits
 lazy from fogactors.service.link import settings_of
 lazy from fogactors.service.nodes import Node
 lazy from fogactors.service.rpc import RemoteFunction
-lazy from fogactors.service.limits import Limits
 lazy from fogactors.service.schedules import Schedules
 lazy from fogactors.tasks.define.retry import RetryPolicy
 lazy from fogactors.wire.sites import UplinkStatus

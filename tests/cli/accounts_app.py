@@ -53,8 +53,7 @@ async def main() -> None:
         assert (await later.status()).state == "cancelled"
         assert await negate.call(1) == -1
         await shop.schedules.add("daily", double.call(4), days=1)
-        await shop.limits.set(double, key=9, at_once=1)
-        assert len(await shop.limits.list()) == 1
+        assert await shop.limits.list() == []
         assert await shop.limits.cancel(number=9) == 0
         await shop.publish("counted", 5)
         async with asyncio.timeout(60):

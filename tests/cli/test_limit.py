@@ -32,7 +32,7 @@ def center(services, tmp_path):
             fog.clean_up()
 
 
-async def test_operator_and_client_can_override_and_cancel(center, monkeypatch):
+async def test_operator_can_override_and_client_can_cancel(center, monkeypatch):
     name = f"limited-{token_hex(4)}"
     shutil.copy(limited_app.__file__, center.folder)
     worker = center.start(
@@ -61,7 +61,7 @@ async def test_operator_and_client_can_override_and_cancel(center, monkeypatch):
         await eventually(lambda: are_running(1, 1), "the rule in the code")
         assert (await limit("set", f"{name}/sync", "--key", "acme", "--at-once", "2")).out == Mentions("2 at once")
         await eventually(lambda: are_running(2, 1), "the override")
-        await shop.limits.set(sync, rate="100/s")
+        assert (await limit("set", f"{name}/sync", "--rate", "100/s")).code == 0
 
         listed = json.loads((await limit("list", name, "--json")).out)
         assert [(each["at_once"], each["interval_s"], each["fields"]) for each in listed["limits"]] == [
@@ -81,5 +81,4 @@ async def test_operator_and_client_can_override_and_cancel(center, monkeypatch):
         assert {(await handle.outcome(60)).state for each in handles.values() for handle in each} == {"cancelled"}
 
         assert [(await limit("remove", f"{name}/sync", "--key", "acme")).code for _ in range(2)] == [0, 2]
-        assert await shop.limits.remove(sync)
-        assert await shop.limits.list() == []
+        assert [override.rate for override in await shop.limits.list()] == ["100/s"]

@@ -21,7 +21,6 @@ from fogactors import (
     File,
     FogError,
     Handle,
-    LimitOverride,
     RemoteError,
     Retry,
     Service,
@@ -173,7 +172,7 @@ async def operate(cell: Cell, ctx: Context) -> object:
         "query": lambda: actor.ask(target.actor.peek, value),
         "publish": lambda: service.publish(target.event_type, value),
         "call": lambda: target.function.call(value),
-        "limits": lambda: service.limits.set("limited", key=cell.name, at_once=2),
+        "limits": lambda: service.limits.cancel(tenant=cell.name),
         "step": lambda: ctx.step("receive", receive, value),
         "progress": report_progress,
     }
@@ -201,7 +200,7 @@ def operate_blocking(cell: Cell, ctx: Context) -> object:
         "query": lambda: actor.ask(target.actor.peek, value),
         "publish": lambda: service.publish(target.event_type, value),
         "call": lambda: service.call(target.function, value),
-        "limits": lambda: service.limits.set("limited", key=cell.name, at_once=2),
+        "limits": lambda: service.limits.cancel(tenant=cell.name),
         "step": lambda: ctx.blocking_step("receive", receive, value),
         "progress": report_progress,
     }
@@ -214,9 +213,7 @@ def finish(cell: Cell, outcome: object) -> None:
         observation.error = str(outcome)
     elif isinstance(outcome, Value):
         observation.returned = outcome.read()
-    elif isinstance(outcome, LimitOverride):
-        observation.returned = str(outcome.key)
-    elif isinstance(outcome, str):  # This is a handle.
+    elif isinstance(outcome, str | int):  # This is a handle, or a number of tasks.
         observation.returned = str(outcome)
     record(f"{cell.name}.observed", json.encode(observation).decode())
 

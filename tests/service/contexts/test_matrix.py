@@ -128,7 +128,7 @@ def expected(cell: Cell, effect: Effect) -> Observation:
         case "cancel":
             return Observation(machine, "cancelled")
         case "limits":
-            return Observation(machine, cell.name)
+            return Observation(machine, "0")
         case "step":
             runs = 2 if effect is Effect.NOT_SAVED else 1
             return Observation(machine, reply, received=[f"{machine}: {cell.name}"] * runs)
