@@ -68,7 +68,9 @@ async def test_operator_can_override_and_client_can_cancel(center, monkeypatch):
             (1, None, ["tenant"])
         ]
         assert {each["key"] for each in listed["overrides"]} == {None, "acme"}
-        assert (await limit("list")).out == Mentions(f"{name}/sync", "1 at once", "100/s", "acme", "2 at once")
+        table = (await limit("list")).out
+        assert table == Mentions(f"{name}/sync", "1 at once", "100/s")
+        assert table == Mentions("acme", "2 at once")
 
         misspelled = await limit("cancel", f"{name}/tenat", "acme", "--yes")
         assert (misspelled.code, misspelled.err) == (2, Mentions(f"{name}/tenant"))

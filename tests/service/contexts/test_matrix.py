@@ -157,6 +157,8 @@ def test_unsupported_operation_suggests_an_alternative(observations, cell):
     advice = elsewhere.get(cell.context, "submit a task without offload=True")
     if cell.context == "turn":
         advice = in_turn[cell.operation]
+    elif (cell.context, cell.operation) == ("offloaded-child", "limits"):  # The child process rejects it first.
+        advice = elsewhere["child"]
     assert observations[cell.name].error == Mentions(advice)
 
 
