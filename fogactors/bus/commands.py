@@ -75,9 +75,13 @@ class _PendingCommand(Struct):
         self.done.set()
 
 
-async def broadcast(bus: Bus, command: Command, *, task_id: str | None = None, queue: str | None = None) -> None:
+async def broadcast(
+    bus: Bus, command: Command, *, task_id: str | None = None, generation: int = 0, queue: str | None = None
+) -> None:
     """Send a command without asking for replies. Raises `BusError` if it cannot be published."""
-    control = Control(id=random_hex(8), command=command, at=utc_now(), task_id=task_id, queue=queue)
+    control = Control(
+        id=random_hex(8), command=command, at=utc_now(), task_id=task_id, generation=generation, queue=queue
+    )
     message = Message(encode(control), type="control", persistent=False)
     await bus.publish(command_exchange(command), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
 

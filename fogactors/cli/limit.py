@@ -10,14 +10,7 @@ import typer
 from fogactors.cli.common import Json, in_loop, print_json, print_result, remote_store
 from fogactors.errors import ConfigError, LimitError
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.features.limits.manage import (
-    KnownLimit,
-    LimitClient,
-    announced_limits,
-    limit_id,
-    operator_client,
-    split_id,
-)
+from fogactors.features.limits.manage import KnownLimit, LimitClient, announced_limits, limit_id, split_id
 from fogactors.features.limits.overrides import Override, OverrideStore
 from fogactors.ops.formats import limit_text
 from fogactors.ops.overrides import override_text
@@ -141,7 +134,7 @@ async def _open_client(service: str, *, uses_broker: bool = False) -> AsyncGener
         ttl_s = settings.store.result_ttl_s
         tracker = Tracker(clients.bus, store, CLIENT_HOOKS, result_ttl_s=ttl_s, now=store.clock.now)
         try:
-            yield operator_client(store, service, tracker.cancel)
+            yield LimitClient(store, service, tracker.cancel_without_reply)
         finally:
             await tracker.close()
 

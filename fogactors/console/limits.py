@@ -8,7 +8,7 @@ from fogactors.console.monitor import Monitor
 from fogactors.console.obstacles import Obstacles
 from fogactors.console.pages import Query, Values
 from fogactors.errors import LimitError
-from fogactors.features.limits.manage import LimitClient, announced_limits, limit_id, operator_client, split_id
+from fogactors.features.limits.manage import LimitClient, announced_limits, limit_id, split_id
 from fogactors.features.limits.overrides import OverrideStore
 
 
@@ -23,7 +23,7 @@ async def limits(monitor: Monitor, _: Query) -> Values:
 
 
 def _client(monitor: Monitor, service: str) -> LimitClient:
-    return operator_client(monitor.store, service, monitor.tracker.cancel)
+    return LimitClient(monitor.store, service, monitor.tracker.cancel_without_reply)
 
 
 async def set_override(monitor: Monitor, form: Query) -> None:

@@ -5,7 +5,6 @@ The store accepts any name, so this module checks each name against the limits t
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import batched
 from typing import Final
 
@@ -20,15 +19,14 @@ from fogactors.store.scripts import LuaScript
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.ids import node_of
 from fogactors.wire.monitoring import LimitBacklog
-from fogactors.wire.operations import Cancellation
 
 CANCEL_BATCH: Final = 100
 """The number of tasks to cancel concurrently."""
 
 _STATES: Final = LuaScript("limits/states")
 
-type Cancel = Callable[[str], Awaitable[Cancellation]]
-"""A function that cancels a task or a flow, without waiting for the executors to reply."""
+type Cancel = Callable[[str], Awaitable[bool]]
+"""A function that cancels a task or a flow, and returns false if it had already finished."""
 
 
 class KnownLimit(Struct, frozen=True):
@@ -174,7 +172,7 @@ class LimitClient:
 
         async def cancel(id_: str) -> None:
             with suppress(TaskResultError):  # The flow has expired.
-                if (await self._cancel(id_)).state == "cancelled":
+                if await self._cancel(id_):
                     cancelled.append(id_)
 
         try:
@@ -224,8 +222,3 @@ def _hint(names: Iterable[str]) -> str:
     if known := sorted(names):
         return f"choose from: {', '.join(known)}"
     return "none is known; a limit becomes known when a worker of its service starts"
-
-
-def operator_client(store: Store, service: str, cancel: Callable[..., Awaitable[Cancellation]]) -> LimitClient:
-    """Return a client for a process that has not imported the service. `cancel` is `Tracker.cancel`."""
-    return LimitClient(store, service, partial(cancel, wait_s=0))

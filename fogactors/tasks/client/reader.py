@@ -174,9 +174,9 @@ class ResultReader:
         """Cancel a task, and record `name` as the task name in its result. See `Handle.cancel`."""
         return await self._tracker.cancel(task_id, name=name, result_ttl=result_ttl)
 
-    async def cancel_without_reply(self, task_id: str) -> Cancellation:
-        """Cancel a task like `cancel`, but do not wait for an executor to report it."""
-        return await self._tracker.cancel(task_id, wait_s=0)
+    async def cancel_without_reply(self, task_id: str) -> bool:
+        """Cancel one of many tasks. See `Tracker.cancel_without_reply`."""
+        return await self._tracker.cancel_without_reply(task_id)
 
     # Waiting
 

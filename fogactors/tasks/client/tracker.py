@@ -18,7 +18,7 @@ import anyio
 import msgspec
 
 from fogactors.bus.base import Bus
-from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
+from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, broadcast
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
@@ -141,6 +141,16 @@ class Tracker:
         if remote is not None:
             return _cancelled(task_id, remote, OVER_UPLINK)
         return _cancelled(task_id, None, NOT_HELD)
+
+    async def cancel_without_reply(self, task_id: str) -> bool:
+        """Cancel one of many tasks or flows, without asking where it is. Return false if it had already finished."""
+        record = await self._record(task_id, "", None)
+        if record is None or record.state != "cancelled":
+            return False
+        if self._open_bus is not None:
+            await self._open_bus()
+        await broadcast(self._bus, "cancel", task_id=task_id, generation=record.generation)
+        return True
 
     async def _cancel_unrecorded(self, task_id: str, wait_s: float) -> str:
         """Notify the executors of a cancellation that could not be stored, and describe the outcome."""
