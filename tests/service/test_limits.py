@@ -143,9 +143,9 @@ class TestCancel:
     async def test_running_and_waiting_tasks_of_one_key_are_cancelled(self):
         async with shop.testing():
             assert await states(await ship.submit(Order("acme"))) == ["succeeded"]
-            handles = await shop.submit_many(sync.call("acme", 300) for _ in range(CANCEL_BATCH + 1))
+            handles = await shop.submit_many(sync.call("acme", 15) for _ in range(CANCEL_BATCH + 1))
             handles.append(await ship.submit(Order("acme")))
-            others = await shop.submit_many(sync.call("globex", 300) for _ in range(2))
+            others = await shop.submit_many(sync.call("globex", 15) for _ in range(2))
             await anyio.sleep(10)
 
             assert await shop.limits.cancel(tenant="acme") == len(handles)
@@ -164,15 +164,15 @@ class TestCancel:
 
     async def test_later_task_runs(self):
         async with shop.testing():
-            await sync.submit("acme", 300)
+            await sync.submit("acme", 15)
             await eventually(lambda: started, "the start")
             await shop.limits.cancel(tenant="acme")
             assert await (await sync.submit("acme")).result(60) == "acme"
 
     async def test_flow_is_cancelled_as_a_whole_and_counted_once(self):
         async with shop.testing():
-            flow = await gather([sync.call("acme", 300), sync.call("acme", 300), plain.call(300)]).submit()
-            other = await chain(sync.call("globex", 300), sync).submit()
+            flow = await gather([sync.call("acme", 15), sync.call("acme", 15), plain.call(15)]).submit()
+            other = await chain(sync.call("globex", 15), sync).submit()
             await anyio.sleep(10)
             assert await shop.limits.cancel(tenant="acme") == 1
             assert await states(flow, other) == ["cancelled", "succeeded"]
