@@ -51,7 +51,8 @@ end
 local virtual_ms = tonumber(table.remove(ARGV))
 local info = table.remove(ARGV)
 local redis = {
-  call = on_virtual_clock(redis.call, virtual_ms, info), pcall = on_virtual_clock(redis.pcall, virtual_ms, info)
+  call = on_virtual_clock(redis.call, virtual_ms, info), pcall = on_virtual_clock(redis.pcall, virtual_ms, info),
+  is_embedded = true, -- Both stores must estimate the same sizes.
 }
 """
 EXPIRE = """

@@ -1,7 +1,8 @@
 """A Redis-compatible script sandbox. It uses Lua 5.1 and converts arguments and replies the same way as Redis.
 
 Scripts can use `redis.call`, `redis.pcall`, `cjson.decode` and the pure parts of the standard library. They cannot
-reach Python or the operating system, load code, or create global variables.
+reach Python or the operating system, load code, or create global variables. The field `redis.is_embedded`, which Redis
+lacks, lets a script estimate how much memory its data needs.
 """
 
 import json
@@ -16,7 +17,7 @@ _COMPILER: Final = """
 local call, protected_call, decode, null = ...
 local function undefined(_, name) error('the script accessed the undefined global variable ' .. name, 2) end
 local globals = setmetatable({
-  redis = {call = call, pcall = protected_call}, cjson = {decode = decode, null = null},
+  redis = {call = call, pcall = protected_call, is_embedded = true}, cjson = {decode = decode, null = null},
   math = math, string = string, table = table,
   assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs, pcall = pcall, select = select,
   tonumber = tonumber, tostring = tostring, type = type, unpack = unpack,

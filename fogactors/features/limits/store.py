@@ -69,8 +69,9 @@ SAMPLED_KEYS: Final = 100
 SHARE: Final = 0.35
 TASK_BYTES: Final = 1100
 KEY_BYTES: Final = 800
-START_BYTES: Final = 240
-"""The approximate memory for a task excluding its message, for the state of a key, and for an idle key."""
+START_BYTES: Final = 150
+EMBEDDED_START_BYTES: Final = 240
+"""The approximate memory for a task excluding its message, for a key's state, and for an idle key in each store."""
 SILENCE_S: Final = 45.0
 """The time in seconds for which a connected worker keeps an expired permit, unless it is for an `at_once` limit.
 

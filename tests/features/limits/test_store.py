@@ -10,6 +10,7 @@ from fogactors.features.limits.store import (
     BATCH,
     BODIES,
     CHANNEL,
+    EMBEDDED_START_BYTES,
     HOLDER_CHANNEL,
     IDLE,
     KEY_STATES,
@@ -17,9 +18,11 @@ from fogactors.features.limits.store import (
     OWNERS,
     READY,
     RESERVED_S,
+    START_BYTES,
     STARTS,
     TASKS,
     TOGETHER_S,
+    USAGE,
     Rule,
     ScheduleDue,
 )
@@ -238,6 +241,12 @@ async def test_idle_key_is_forgotten_once_its_rate_allows_a_start(first, store, 
     await harness.advance(0.6)
     assert not (await first.announce(rule)).has_tasks
     assert await store.transport.command("read", "ZCARD", f"{STARTS}shop work") == 0
+
+
+async def test_idle_key_is_budgeted_at_its_size_in_the_store(first, store):
+    await first.finish(*await first.claim(entries=[entry("a", HOURLY, key="k")]))
+    used = int(await store.transport.command("read", "HGET", USAGE, "bytes"))
+    assert used == (EMBEDDED_START_BYTES if store.transport.is_embedded else START_BYTES)
 
 
 async def test_idle_key_of_version_0_4_keeps_its_rate(first, store, harness):

@@ -3,6 +3,7 @@
 
 --- @include limits/_records
 --- @import fogactors.features.limits.store: KEY_BYTES, KEY_STATES, LIMITS, OVERRIDES, STARTS, START_BYTES
+--- @import fogactors.features.limits.store: EMBEDDED_START_BYTES
 
 local limits, states, added_bytes = {}, {}, 0
 
@@ -36,7 +37,7 @@ local function count_idle(limit, change)
   change = math.max(change, -(limit.idle or 0)) -- The store may have lost the limit's record, but not its idle keys.
   limit.idle = (limit.idle or 0) + change
   if limit.idle == 0 then limit.idle = nil end
-  add_bytes(limit, change * START_BYTES)
+  add_bytes(limit, change * (redis.is_embedded and EMBEDDED_START_BYTES or START_BYTES))
 end
 
 -- Removes a key from the idle keys of its limit, and returns the time of its last start, if any.
