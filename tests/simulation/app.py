@@ -22,6 +22,7 @@ from fogactors import (
     RetryPolicy,
     Service,
     TaskFailure,
+    Throttled,
     chain,
     query,
 )
@@ -31,7 +32,10 @@ from tests.simulation.world import CLOCK_UNIT_S, START, since_start_s
 ATTEMPTS = 3
 DAY_S = 86_400
 AT_ONCE = 2
+DEBOUNCE_S = 1.0
+DEBOUNCE_MAX_S = 2.5
 FAIR_RUN_S = 0.3
+PAUSE_S = 2.0
 RATE_PER_S = 4
 TICK_S = 2
 TIMER_S = 3
@@ -248,6 +252,42 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     @task(rate=f"{RATE_PER_S}/s")
     async def paced(job: str, ctx: Context = Context()) -> int:
         return await sleep("paced", job, 0, ctx)
+
+    @task(at_once=AT_ONCE, fair="tenant")
+    async def limited_fairly(job: str, seconds: float, tenant: str, ctx: Context = Context()) -> int:
+        with history.running("limited fairly", job, ctx.id, ctx.attempt) as run:
+            run.notes["tenant"] = tenant
+            await asyncio.sleep(seconds)
+            return run.number
+
+    @task(rate=f"{RATE_PER_S}/s", fair="tenant")
+    async def paced_fairly(job: str, tenant: int, ctx: Context = Context()) -> int:
+        return await sleep("paced fairly", job, 0, ctx)
+
+    @task(per="job", debounce_s=DEBOUNCE_S, debounce_max_s=DEBOUNCE_MAX_S)
+    async def debounced(job: str, number: int, ctx: Context = Context()) -> int:
+        return await sleep(f"debounced {number}", job, 0.05, ctx)
+
+    async def throttled(name: str, job: str, pauses: int, scope: str | None, ctx: Context = Context()) -> int:
+        """Raise `Throttled` in the first `pauses` runs of a job. Only the first pause is long."""
+        with history.running(name, job, ctx.id, ctx.attempt) as run:
+            await asyncio.sleep(0.05)
+            earlier = sum("pause_s" in each.notes for each in history.runs_of(job))
+            if earlier < pauses:
+                run.notes["pause_s"] = 0.1 if earlier else PAUSE_S
+                raise Throttled(run.notes["pause_s"], scope=scope)
+            return run.number
+
+    app.throttled = app.service.task(name="throttled", at_once=1, per="job")(throttled)
+    app.throttled_fairly = app.service.task(name="throttled_fairly", at_once=AT_ONCE, fair="job")(throttled)
+
+    @task(per="job")
+    async def overridden(job: str, ctx: Context = Context()) -> int:
+        return await sleep("overridden", job, 0.2, ctx)
+
+    @task(fair="job")
+    async def overridden_fairly(job: str, ctx: Context = Context()) -> int:
+        return await sleep("overridden", job, 0.2, ctx)
 
     @task(unique="args")
     async def unique(job: str, ctx: Context = Context()) -> int:

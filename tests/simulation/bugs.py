@@ -58,11 +58,9 @@ BUGS = {
     "timer-before-backlog": Bug("if outage.is_active or was_stalled or", "if"),
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
-    "release-permit-twice": Bug(
-        "state.running = math.max(0, state.running - 1)", "state.running = math.max(0, state.running - 2)"
-    ),
+    "release-permit-twice": Bug("math.max(0, (usage.running or 0) - 1)", "math.max(0, (usage.running or 0) - 2)"),
     "newest-first": Bug("or next_position(state, task)", "or math.floor((4e9 - now) * 1e6)"),
-    "no-turns": Bug("      scores[key] = back\n", "      scores[key] = 0\n"),
+    "no-turns": Bug("      scores[member] = back\n", "      scores[member] = 0\n"),
     "no-backup": Bug("            await self._backups.publish(reply.backup_id, tasks)\n", ""),
     "overwrite-step": Bug("return stored or value\n", "return value\n"),
     "new-id-for-claimed-key": Bug("            task.id = claim.task_id\n", ""),

@@ -41,6 +41,12 @@ class Guarantee(StrEnum):
     KEY_ORDER = "With `at_once=1`, a key's tasks of one priority start in the order in which they entered its list."
     TURNS = "Keys take turns"
     KEEP_LATEST = "With `keep_latest=N`, only a key's newest N waiting tasks are kept"
+    WEIGHT = "Busy keys get turns in proportion to their weights"
+    OVERRIDE = "An override applies to all workers, and to waiting tasks, until it is removed"
+    PAUSE = "No task is claimed while its key or its limit is paused"
+    THROTTLED = "A task that raises `Throttled` runs again without using an attempt"
+    DEBOUNCE = "With `debounce_s`, a key's newest task runs after the quiet period"
+    CANCEL_KEY = "Cancelling a key cancels the tasks that it has so far, and no others"
     CAPACITY = "With `--concurrency N`, a worker has capacity for exactly N tasks"
     KEY = "Submissions with the same task name, arguments and idempotency key create only one task"
     UNIQUE = 'With `unique="args"`, submissions with equal arguments create only one task'
@@ -99,7 +105,8 @@ def check_history(history: History, plan: Plan, quiet_at: float, lost_ticks: Ite
     `lost_ticks` has the IDs of the scheduled tasks that have reached the crash limit.
     """
     _check_at_once(history)
-    _check_rate(history, plan.latency_s)
+    for name in ("paced", "paced fairly"):
+        _check_rate(history, name, plan.latency_s)
     _check_capacity(history, plan.concurrency // plan.processes)
     if "schedules" in plan.features:
         _check_schedule(history, quiet_at, lost_ticks)
@@ -126,10 +133,10 @@ def _check_at_once(history: History) -> None:
             history.require(False, Guarantee.AT_ONCE, group[-1].job, f"concurrent runs: {', '.join(map(str, group))}")
 
 
-def _check_rate(history: History, latency_s: float) -> None:
+def _check_rate(history: History, name: str, latency_s: float) -> None:
     # The rate compensates for a late start, and a permit can take longer to reach its worker than the next one.
     shortest_s = (RATE_PER_S + 1) / RATE_PER_S - CATCH_UP_S - 5 * latency_s
-    starts = [run for run in history.runs if run.name == "paced" and could_use(history, run, "store")]
+    starts = [run for run in history.runs if run.name == name and could_use(history, run, "store")]
     for first, last in zip(starts, starts[RATE_PER_S + 1 :], strict=False):
         detail = f"{RATE_PER_S + 2} tasks started within {last.started - first.started:.3f} s"
         history.require(last.started - first.started >= shortest_s, Guarantee.RATE, last.job, detail)

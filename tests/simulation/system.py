@@ -23,6 +23,7 @@ from fogactors.embedded.broker.server.connection import ServerConnection
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.embedded.store.server import StoreServerProtocol
 from fogactors.errors import FogError, StartFailed, leaves
+from fogactors.features.limits.store import CLAIMS
 from fogactors.features.limits.store import TASKS as LIMITED_TASKS
 from fogactors.logs.events import Log
 from fogactors.payloads.cache import Cache
@@ -170,6 +171,10 @@ class System:
     def has_limited_task(self, task_id: str) -> bool:
         """Return whether a task is in a fair queue."""
         return bool(self.keyspace.execute("HEXISTS", LIMITED_TASKS, task_id))
+
+    def claimed_tasks(self) -> set[str]:
+        """Return the IDs of the limited tasks that have a permit."""
+        return {permit.decode().rpartition(" ")[2] for permit in self.keyspace.execute("ZRANGE", CLAIMS, 0, -1)}
 
     def has_result(self, task_id: str) -> bool:
         return bool(self.keyspace.execute("EXISTS", result_key(task_id)))

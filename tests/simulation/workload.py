@@ -23,10 +23,10 @@ from sqlalchemy.orm import Session
 from fogactors import File, Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError, ResultExpired
 from fogactors.wire.ids import scoped
-from fogactors.wire.messages import DeadLetter, TaskResult
-from tests.simulation.app import ATTEMPTS, SITE, TIMER_S
+from fogactors.wire.messages import PRIORITIES, DeadLetter, TaskResult
+from tests.simulation.app import AT_ONCE, ATTEMPTS, DEBOUNCE_MAX_S, DEBOUNCE_S, PAUSE_S, SITE, TIMER_S
 from tests.simulation.history import Run
-from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use
+from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use, was_frozen
 from tests.simulation.system import System
 
 ACCOUNTS = ("a", "b", "c", "d")
@@ -36,6 +36,8 @@ EARLY_S = 0.05
 """How early a delayed task may start: the error in the submitter's estimate of the store's clock."""
 CLOCK_ERROR_S = 0.3
 """The error in the estimates of the store's clock that can change the order of a timer and a message."""
+LATE_REQUEST_S = 30.0
+"""The time after which a request that has timed out can no longer arrive."""
 CRASHES = 4
 """The number of crashes after which a task or an actor's message fails permanently."""
 
@@ -342,6 +344,18 @@ class PacedTask(PlainTask):
         return self.app.paced.submit(self.job)
 
 
+class FairlyLimitedTask(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        task = self.app.limited_fairly.options(priority=self.rng.choice(PRIORITIES))
+        return task.submit(self.job, self.rng.choice((0.2, 0.5, 1.5)), self.rng.choice("abc"))
+
+
+class FairlyPacedTask(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        task = self.app.paced_fairly.options(priority=self.rng.choice(PRIORITIES))
+        return task.submit(self.job, self.rng.randrange(3))
+
+
 class Series(Operation):
     """Several limited tasks. `results` has the outcome of each confirmed task."""
 
@@ -367,6 +381,14 @@ class Series(Operation):
     def check_runs(self) -> None:
         raise NotImplementedError
 
+    async def wait_until_moved(self, handle: Handle[Any]) -> None:
+        while not self.system.has_limited_task(handle.id) and not self.system.has_result(handle.id):  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+    def has_lost_limits(self, until: float) -> bool:
+        """Return whether the store has lost its fair queues and overrides since this operation started."""
+        return bool(self.history.outages("store", ["permits"], self.started, until))
+
     def is_disturbed(self, since: float, until: float) -> bool:
         """Return whether a fault has affected any worker during a period."""
         has_exit = any(since < each < until for each in self.system.worker_exits)
@@ -384,14 +406,10 @@ class OrderedTasks(Series):
             await self.wait_until_moved(handles[-1])
         await self.wait(handles)
 
-    async def wait_until_moved(self, handle: Handle[Any]) -> None:
-        while not self.system.has_limited_task(handle.id) and not self.system.has_result(handle.id):  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
-
     def check_runs(self) -> None:
         runs = self.runs()
         names = [run.name for run in runs]
-        if runs and not self.history.outages("store", ["permits"], self.started, runs[-1].started):
+        if runs and not self.has_lost_limits(runs[-1].started):
             firsts = list(dict.fromkeys(names))
             self.require(firsts == sorted(firsts), Guarantee.KEY_ORDER, f"the tasks started in the order {names}")
 
@@ -405,8 +423,7 @@ class TwoTenants(Series):
         calls = [fair.call(self.job, f"{self.job} large") for _ in range(min(24, 4 * self.slots))]
         handles = await self.app.service.submit_many(calls)
         handles.append(await fair.submit(self.job, f"{self.job} small"))
-        while not self.system.has_limited_task(handles[-1].id) and not self.system.has_result(handles[-1].id):  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+        await self.wait_until_moved(handles[-1])
         self.entered = self.now
         await self.wait(handles)
 
@@ -436,6 +453,160 @@ class LatestFrames(Series):
             self.require(self.results[-1].code != "replaced", Guarantee.KEEP_LATEST, "the newest task was replaced")
         if self.runs() and not self.is_disturbed(self.started - RECOVERY_S, self.runs()[-1].started):
             self.require(len(self.runs()) <= 3, Guarantee.KEEP_LATEST, f"{len(self.runs())} of 5 tasks ran")
+
+
+class DebouncedEdits(LatestFrames):
+    """Tasks for one key at intervals that are shorter than its quiet period."""
+
+    async def run(self) -> None:
+        gap_s = self.rng.choice((0.05, 0.8)) * DEBOUNCE_S
+        self.submitted: list[float] = []
+        handles = []
+        for number in range(5):
+            self.submitted.append(self.now)
+            handles.append(await self.app.debounced.submit(self.job, number))
+            await asyncio.sleep(gap_s)
+        await self.wait(handles)
+
+    def check_runs(self) -> None:
+        if not self.history.unknown_downtime_s():
+            self.require(self.results[-1].code != "replaced", Guarantee.DEBOUNCE, "the newest task was replaced")
+        for run in self.runs():
+            submitted = self.submitted[int(run.name.rpartition(" ")[2])]
+            due = min(submitted + DEBOUNCE_S, self.started + DEBOUNCE_MAX_S)
+            is_early = run.started < due - EARLY_S and not self.has_lost_limits(run.started)
+            self.require(not is_early, Guarantee.DEBOUNCE, f"{run} started before {due:.3f}")
+
+
+class ThrottledTasks(Series):
+    """Tasks without retries that pause their key or their limit. They may do so more often than a task may crash."""
+
+    REPORT_S = 0.5
+    """The time that a worker may need to report a pause to the store."""
+
+    async def run(self) -> None:
+        self.task = self.rng.choice((self.app.throttled, self.app.throttled_fairly))
+        scope, pauses = self.rng.choice((None, "key", "limit")), self.rng.choice((1, CRASHES + 1))
+        self.scope = scope or ("key" if self.task is self.app.throttled else "limit")
+        handles = await self.app.service.submit_many([self.task.call(self.task.name, self.job, pauses, scope)] * 3)
+        while not self.pausing_runs() and not all(self.system.has_result(handle.id) for handle in handles):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(self.REPORT_S)
+        self.reported, self.claimed = self.now, self.system.claimed_tasks()
+        await self.wait(handles)
+
+    def pausing_runs(self) -> list[Run]:
+        return [run for run in self.runs() if run.notes.get("pause_s") == PAUSE_S]
+
+    def may_have_crashed(self) -> bool:
+        return self.is_disturbed(self.started - RECOVERY_S, self.now)
+
+    def check_runs(self) -> None:
+        for run in self.runs():
+            self.require(run.attempt == 1, Guarantee.THROTTLED, f"{run} is attempt {run.attempt}")
+        for pausing in self.pausing_runs():
+            end = pausing.exited + PAUSE_S - EARLY_S
+            if self.is_disturbed(pausing.started - RECOVERY_S, end):
+                continue
+            for run in self.runs() if self.scope == "key" else self.history.runs:
+                is_paused = run.name == pausing.name and self.reported < run.started < end
+                is_allowed = not is_paused or run.task_id in self.claimed
+                self.require(is_allowed, Guarantee.PAUSE, f"{run} started during the pause of {pausing}")
+
+
+class OverriddenKey(Series):
+    """Tasks of a key that may start only one at a time, or only one per hour, until its override is removed."""
+
+    async def run(self) -> None:
+        task = self.rng.choice((self.app.overridden, self.app.overridden_fairly))
+        self.values = self.rng.choice(({"at_once": 1}, {"rate": "1/h"}))
+        remove = partial(self.app.service.limits.remove, task, key=self.job)
+        try:
+            await self.app.service.limits.set(task, key=self.job, **self.values)
+            handles = await self.app.service.submit_many([task.call(self.job)] * 3)
+        except FogError:
+            await asyncio.sleep(LATE_REQUEST_S)
+            await retry(remove)
+            raise
+        await asyncio.sleep(2)
+        self.removed = self.now
+        await retry(remove)
+        await self.wait(handles)
+
+    def check_runs(self) -> None:
+        runs = [run for run in self.runs() if run.started < self.removed]
+        if self.has_lost_limits(self.removed) or any(was_frozen(self.history, run, 1.0) for run in runs):
+            return
+        for earlier, later in pairwise(runs):
+            is_allowed = "at_once" in self.values and earlier.stopped <= later.started
+            self.require(is_allowed, Guarantee.OVERRIDE, f"{later} followed {earlier} despite {self.values}")
+
+
+class LoweredLimit(Series):
+    """A brief override of a whole limit. The tasks of other operations must still finish, and keep their limit."""
+
+    async def run(self) -> None:
+        name, values = self.rng.choice((("limited_fairly", {"at_once": 1}), ("paced_fairly", {"rate": "2/s"})))
+        with suppress(FogError):
+            await self.app.service.limits.set(name, **values)
+        await asyncio.sleep(1)
+        await retry(partial(self.app.service.limits.remove, name))
+
+
+class WeightedTenants(Series):
+    """Equal bursts for two keys of a fair limit, one of which has a weight."""
+
+    COUNT = 10
+    WEIGHT = 5
+
+    async def run(self) -> None:
+        task, heavy = self.app.limited_fairly, f"{self.job} heavy"
+        await self.app.service.limits.set(task, key=heavy, weight=self.WEIGHT)
+        calls = [task.call(self.job, 0.03, tenant) for tenant in (f"{self.job} light", heavy)]
+        handles = await self.app.service.submit_many(calls * self.COUNT)
+        for handle in handles:
+            await self.wait_until_moved(handle)
+        self.entered = self.now
+        await self.wait(handles)
+
+    def check_runs(self) -> None:
+        runs = [run for run in self.runs() if run.started > self.entered]
+        end = max((run.started for run in runs if run.notes["tenant"].endswith("heavy")), default=0.0)
+        light = sum(run.notes["tenant"].endswith("light") and run.started < end for run in runs)
+        # The light key may already have claims, and may be a round behind.
+        is_fair = light <= self.COUNT / self.WEIGHT + AT_ONCE + 2 or self.is_disturbed(self.started - RECOVERY_S, end)
+        self.require(is_fair, Guarantee.WEIGHT, f"the light key started {light} tasks while the heavy one was waiting")
+
+
+class CancelledTenant(Series):
+    """Two keys. One is cancelled while its tasks are delayed, waiting or running, and then gets another task."""
+
+    async def run(self) -> None:
+        task, tenant = self.app.limited_fairly, f"{self.job} cancelled"
+        calls = [task.call(self.job, 0.4, tenant)] * 3 + [task.options(delay_s=12).call(self.job, 0, tenant)]
+        self.targets = [await self.app.service.submit(call) for call in calls]
+        others = [await task.submit(self.job, 0.1, f"{self.job} other")]
+        await asyncio.sleep(self.rng.choice((0, 0.5)))
+        count = await retry(partial(self.app.service.limits.cancel, tenant=tenant))
+        self.cancelled_at = self.now
+        self.log(f"the key is cancelled, with {count} tasks in the store")
+        others.append(await task.submit(self.job, 0, tenant))
+        await self.wait(self.targets + others)
+
+    def is_target(self, task_id: str) -> bool:
+        return any(handle.id == task_id for handle in self.targets)
+
+    def is_valid(self, result: TaskResult) -> bool:
+        return result.state in ("succeeded", "cancelled")
+
+    def check_runs(self) -> None:
+        for result in self.results:
+            is_right = result.state != "cancelled" or self.is_target(result.task_id)
+            self.require(is_right, Guarantee.CANCEL_KEY, f"{result.task_id} was cancelled")
+        for run in self.runs():
+            is_late = self.is_target(run.task_id) and run.started > self.cancelled_at + CANCEL_S
+            may_miss = self.has_lost_limits(run.started) or not could_use(self.history, run, "store")
+            self.require(not is_late or may_miss, Guarantee.CANCEL_KEY, f"{run} started after the cancellation")
 
 
 class KeyedTask(PlainTask):
@@ -996,7 +1167,11 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "retries": (RetriedTask,),
     "steps": (TaskWithStep,),
     "flows": (Flow, ResumedFlow),
-    "limits": (LimitedTask, LimitedTask, PacedTask, PacedTask, OrderedTasks, TwoTenants, LatestFrames),
+    "limits": (
+        *(LimitedTask, PacedTask, FairlyLimitedTask, FairlyPacedTask) * 2,
+        *(OrderedTasks, TwoTenants, LatestFrames, DebouncedEdits, ThrottledTasks),
+        *(OverriddenKey, LoweredLimit, WeightedTenants, CancelledTenant),
+    ),
     "keys": (KeyedTask, UniqueTask, RepeatedId),
     "schedules": (PlainTask,),  # The workers submit the scheduled runs, which compete with these tasks.
     "cancellation": (CancelledTask, CancelledTask, CancelledFlow),
