@@ -23,7 +23,9 @@ lazy from fogactors.errors import (
     RemoteError,
     ResultExpired,
     ResultTimeout,
+    SignalRejected,
     SoftTimeLimitExceeded,
+    StepsLost,
     StoreFull,
     StoreUnavailable,
     TaskArgumentError,
@@ -32,6 +34,7 @@ lazy from fogactors.errors import (
     TaskFailed,
     TaskReplaced,
     UsageError,
+    WaitTimeout,
     WireError,
 )
 lazy from fogactors.features.actors.context import NamedTimer, TurnContext
@@ -183,6 +186,9 @@ __all__ = [
     "TaskExpired",
     "TaskFailed",
     "TaskReplaced",
+    "SignalRejected",
+    "StepsLost",
+    "WaitTimeout",
     "UsageError",
     "WireError",
 ]

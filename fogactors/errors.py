@@ -312,6 +312,18 @@ class TaskResultError(TaskError):
     """The task's function returned, but its value could not be encoded or stored; do not submit it again."""
 
 
+class WaitTimeout(TaskError, TimeoutError):
+    """The signal that a task was waiting for did not arrive in time. If the task does not catch this, it fails."""
+
+
+class SignalRejected(TaskError):
+    """A signal was not stored, because its value has the wrong type, or its task cannot receive it any longer."""
+
+
+class StepsLost(TaskError):
+    """The store has lost the steps of a suspended task. A replay of its dead letter runs the lost steps again."""
+
+
 class NoTierFits(TaskError):
     """No tier meets the task's resource requirements."""
 

@@ -82,6 +82,9 @@ class SiteClient(RelayClient, LocalClient):
     async def _request(self, operation: Operation, returns: Any) -> Any:
         return from_json(await ask_relay(self.store, operation), returns)
 
+    async def signal(self, task_id: str, name: str, value: bytes) -> None:
+        raise self.rejection("send a signal to its tasks")
+
     # -- flows
 
     async def new_flow_id(self) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from msgspec import Raw, Struct
 
@@ -21,6 +21,7 @@ from fogactors.tasks.define.task import TaskCall, TaskDef, Work, call_advice, ca
 from fogactors.tasks.run.interception import sending
 from fogactors.tasks.slot import is_child_process, offloadable_task
 from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.entropy import random_hex
 from fogactors.wire.signatures import Function
 from fogactors.wire.topology import EVENTS
 lazy from fogactors.features.actors.define import ActorClient, ActorType
@@ -205,6 +206,21 @@ class ServiceInternals:
         handles = await self.submit_many(TaskCall(task.for_node(name), encoded) for name in names)
         return dict(zip(names, handles, strict=True))
 
+    async def reserve_id(self, work: Work[Any]) -> str:
+        """Return an ID with which a call or a flow can be submitted more than once. See `Context.run`."""
+        if isinstance(work, TaskCall) and not work.task.returns_flow:
+            return work.task.settings.id or f"run-{random_hex(16)}"
+        return await self.send(lambda client: client.new_flow_id())
+
+    async def submit_reserved(self, work: Work[Any], work_id: str) -> str:
+        """Submit a call or a flow with a reserved ID. Return that ID or, for a duplicate, that of the original task."""
+        if isinstance(work, TaskCall) and not work.task.returns_flow:
+            handle = await self.submit(TaskCall(work.task.options(id=work_id), work.args))
+            return handle.id
+        flow = chain(work) if isinstance(work, TaskCall) else cast("Flow[Any]", work)
+        await self.send(lambda client: client.flow_submission(flow, work_id).run())
+        return work_id
+
     def check_owner(self, task: TaskDef[..., Any]) -> None:
         """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
         owner = getattr(task, "service", None)
@@ -216,6 +232,14 @@ class ServiceInternals:
     async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
         """Wait for a task to finish, and return its outcome. See `Handle.outcome`."""
         return await self.use(lambda client: client.wait(task_id, to_seconds(timeout)))
+
+    async def peek(self, task_id: str) -> TaskResult | None:
+        """Return the outcome of a task or a flow, or `None` if it has not finished."""
+        return await self.use(lambda client: client.peek(task_id))
+
+    async def signal(self, task_id: str, name: str, value: bytes) -> None:
+        """Send a signal to a task. See `Handle.signal`."""
+        await self.send(lambda client: client.signal(task_id, name, value))
 
     async def fetch(self, value: Raw) -> object:
         """Download the payloads of a result, and return an object that keeps them in the cache."""

@@ -260,7 +260,7 @@ def _literal(value: object) -> str:
     if isinstance(value, tuple):
         items = cast("tuple[object, ...]", value)
         return "{" + ", ".join(map(_literal, items)) + "}"
-    if isinstance(value, str) and value.isascii() and value.isprintable():
+    if isinstance(value, str) and value.isascii() and value.expandtabs().isprintable():
         return repr(value)
     if type(value) in (int, float):
         return f"({value!r})"

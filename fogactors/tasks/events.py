@@ -195,6 +195,14 @@ class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
         return "debug" if self.was_waiting else "info"
 
 
+class TaskSuspended(TaskEvent, frozen=True, kw_only=True):
+    """The task has left its worker to wait for a time, a signal or a result. This does not count as an attempt."""
+
+    note: str
+
+    level = "debug"
+
+
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):
     """A duplicate delivery was ignored because the task had already finished or was handled by another delivery.
 

@@ -167,6 +167,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         offload: Whether an edge site may send the task to the center. It is cleared once the task has started.
         repeatable: Whether the site may also run the task itself after it has offloaded it.
         offload_ticket: The gateway's proof that `site` has offloaded the task. See `fogactors.edge.offload.messages`.
+        first_step: The name of a stored step, if the task has been suspended. If it is missing, the steps are lost.
         result_channel: A secret notification channel of the submitter. A worker may publish the result there, which
             saves the submitter a request.
     """
@@ -220,6 +221,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     offload_ticket: Text | None = None
     discard_expired: bool = False
     repeatable: bool = False
+    first_step: Text | None = None
 
     @property
     def may_be_duplicate(self) -> bool:

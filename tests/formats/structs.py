@@ -60,6 +60,7 @@ STRUCTS = {
     "limit_key_state": "features.limits.backlogs:KeyState",
     "limit_schedule_due": "features.limits.store:ScheduleDue",
     "limit_override": "features.limits.overrides:_Stored",
+    "wait": "features.steps.store:Wait",
     "limit_state": "features.limits.backlogs:LimitState",
     "results_ready": "store.results:ResultsReady",
     "schedule": "features.schedules.store:Schedule",

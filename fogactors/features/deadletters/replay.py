@@ -82,6 +82,8 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "clock_offset": None,
             "wait_s": rest_s or None,
         }
+        if task.first_step is not None:  # The operator accepts that any lost steps run again.
+            changes["first_step"] = None
         body = amend(body, changes, dead_letter.content_type)
     elif _is_event(dead_letter):
         body = amend(body, {"generation": dead_letter.generation + 1}, dead_letter.content_type)

@@ -41,6 +41,7 @@ from fogactors.tasks.executor.outcomes import (
     Postponed,
     Returned,
     Succeeded,
+    Suspended,
 )
 from fogactors.util.entropy import jittered
 from fogactors.wire.calls import BAD_VALUE, from_json, to_json
@@ -230,7 +231,7 @@ class FlowHooks(ExecutorHooks):
 
     async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
         """Try to defer an updated copy of a step in the store. Return `False` if it must use a delay queue instead."""
-        if not held.task.sequence:
+        if not held.task.sequence or isinstance(held.outcome, Suspended):
             return False
         node = node_of(held.task.id)
         # The start time of a deferred step can only be checked with the store's clock.

@@ -59,6 +59,8 @@ class Announcer:
         self._tasks: dict[str, dict[str, str]] = {}
         self._is_needed = anyio.Event()
         """Set once the service is known to use fair queues."""
+        self._may_be_needed = anyio.Event()
+        """Set once the service is known to use fair queues, or to have a task that could be suspended."""
         self._is_due = anyio.Event()
         self._is_sweeping = False
         self._changed_at = 0.0
@@ -67,6 +69,13 @@ class Announcer:
         """Request an early sweep of the backups, if the service has any."""
         if self._is_needed.is_set():
             self._changed_at = max(self._changed_at, self._executor.store.clock.now().timestamp())
+
+    def require(self) -> None:
+        """Start watching the fair queues closely, because they have a task."""
+        if not self._is_needed.is_set():
+            self._is_needed.set()
+            self._is_due.set()
+        self._may_be_needed.set()
 
     def check(self, limit: Limit) -> None:
         """Announce a limit if it is new, because its module was loaded or reloaded."""
@@ -77,8 +86,8 @@ class Announcer:
         """Announce the limits and follow the notifications, until cancelled."""
         async with anyio.create_task_group() as loops:
             loops.start_soon(self._announce_periodically, loops)
-            await self._is_needed.wait()
-            loops.start_soon(self._backups.declaration.keep, self._timings)
+            await self._may_be_needed.wait()
+            loops.start_soon(self._keep_backups_declared)
             await self._executor.store.subscribe(
                 (CHANNEL + self._service, HOLDER_CHANNEL + self._claimer.holder),
                 ScheduleDue,
@@ -88,6 +97,10 @@ class Announcer:
                 on_subscribed=lambda: self._is_due.set(),
             )
 
+    async def _keep_backups_declared(self) -> None:
+        await self._is_needed.wait()
+        await self._backups.declaration.keep(self._timings)
+
     async def retract(self) -> None:
         """Let the other workers apply their rules, which they also do when this announcement expires."""
         if self._is_needed.is_set():
@@ -96,6 +109,7 @@ class Announcer:
 
     def _on_notification(self, notification: ScheduleDue) -> None:
         if notification.schedule:
+            self.require()
             self._claimer.expect(notification.schedule, notification.wait_s)
         else:
             self._is_due.set()
@@ -129,6 +143,8 @@ class Announcer:
                 tasks = self._tasks.setdefault(f"{self._service} {definition.limit.name}", {})
                 tasks |= dict.fromkeys((definition.name, *definition.aliases), definition.limit.per)
                 self._is_needed.set()
+            if definition.limit is not None or definition.contexts:
+                self._may_be_needed.set()
         if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.
             self._deployed_at = loop_time()
         self._rules = rules
@@ -148,6 +164,7 @@ class Announcer:
             self._is_due.set()
         if overview.has_tasks:
             self._is_needed.set()
+            self._may_be_needed.set()
             self._claimer.expect(CLAIMS)
         for queue in overview.queues:
             self._claimer.expect(READY + queue)
@@ -167,7 +184,7 @@ class Announcer:
         self._is_sweeping = False
 
     def _dismiss_if_cancelled(self, entry: Entry) -> None:
-        """Remove a step of a cancelled flow."""
+        """Remove a step of a cancelled flow, or a task that was cancelled while no worker was running."""
         node = node_of(entry.id)
-        if node is not None and self._executor.is_cancelled(node[0]):
+        if self._executor.is_cancelled(entry.id) or (node is not None and self._executor.is_cancelled(node[0])):
             self._claimer.dismiss(entry.id)

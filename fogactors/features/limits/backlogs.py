@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, json, structs
 
-from fogactors.features.limits.store import LimitStore
+from fogactors.features.limits.store import WAITS, LimitStore
 from fogactors.store import Store
 from fogactors.store.scripts import LuaScript
 from fogactors.tasks.client.hooks import ResultHooks
@@ -73,6 +73,10 @@ class WaitingTasks(ResultHooks):
         if entry is None:
             return None
         note = "waiting for its turn under a limit"
+        if entry.suspension is not None:
+            note = entry.suspension.note
+        elif entry.key.split(" ")[1] == WAITS:
+            note = "waiting for a worker to resume it"
         return TaskStatus(task_id=task_id, state="waiting", name=entry.name, attempts=entry.attempt, note=note)
 
 

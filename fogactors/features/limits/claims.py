@@ -32,6 +32,7 @@ from fogactors.features.limits.store import (
     Release,
     Reply,
     Request,
+    Suspension,
 )
 from fogactors.store import Store
 from fogactors.store.breaker import within
@@ -68,6 +69,7 @@ class Claim:
         has_started: Whether the task's function has been called.
         is_running: Whether the function or one of its threads is running, so that the permit must be kept.
         pause: The pause that starts when the claim is released.
+        suspension: The suspension that starts when the claim is released.
     """
 
     exchange = ""
@@ -95,6 +97,7 @@ class Claim:
         self.has_started = False
         self.is_running = False
         self.pause: LimitPause | None = None
+        self.suspension: Suspension | None = None
         self.consumer: _Consumer | None = None
         self.settlement: Release | None = None
         self._report = report
@@ -114,7 +117,14 @@ class Claim:
     def settle(self, *, is_finished: bool = False, has_failed: bool = False) -> None:
         """Finish the task or return it to its list, unless it has already been settled."""
         if self.settlement is None:
-            self.settlement = Release(self.grant.permit, is_finished, self.has_started, has_failed, pause=self.pause)
+            self.settlement = Release(
+                self.grant.permit,
+                is_finished,
+                self.has_started,
+                has_failed,
+                pause=self.pause,
+                suspension=self.suspension,
+            )
             if self.consumer is not None:
                 self.consumer.credit += 1
             self._report(self)

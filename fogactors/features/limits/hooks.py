@@ -1,17 +1,19 @@
 """The executor's support for limits: move a task to its fair queue, and enforce its permit once it is claimed."""
 
 import asyncio
-import hashlib
 from collections.abc import Callable
-from datetime import datetime
 from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from fogactors.errors import MessageTooLarge, PayloadLost, StoreError, TaskArgumentError
 from fogactors.features.limits.announcer import Announcer, rule_of
 from fogactors.features.limits.backups import Backups, SavedTask
 from fogactors.features.limits.claims import Claim, Claimer
+from fogactors.features.limits.entries import entry_of, position_of
 from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, Entry, LimitStore
+from fogactors.features.limits.suspensions import SuspensionHooks
 from fogactors.payloads.references import has_references
 from fogactors.store.breaker import within
 from fogactors.tasks.define.limit import Limit
@@ -38,7 +40,7 @@ from fogactors.tasks.run.process.forked import PermitDeadline, current_deadline
 from fogactors.wire.calls import is_json
 from fogactors.wire.exceptions import error_info
 from fogactors.wire.ids import FLOW
-from fogactors.wire.messages import PRIORITIES, TaskMessage
+from fogactors.wire.messages import TaskMessage
 
 STOP_AFTER: Final = 0.8
 """The fraction of a lease after which a task is stopped, so that it exits before another task gets its permit."""
@@ -48,8 +50,6 @@ OVERFLOW_BACKOFF: Final = 0.25
 """The longest delay of a task that does not fit in the store, as a fraction of the time that it has already waited."""
 DEADLINE_MARGIN_S: Final = 0.5
 """The delay between a task's deadline and its dismissal, so that the worker agrees that it has expired, in seconds."""
-REVIEW_S: Final = 6 * 3600.0
-"""The interval in seconds at which a waiting task renews its uniqueness key, or checks whether its flow has failed."""
 LATE_S: Final = 0.1
 """The time in seconds after a claim from which a task's start no longer counts as happening at its claim."""
 LOST_PERMIT: Final = "its permit expired"
@@ -66,12 +66,6 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-def _position(task: TaskMessage, time: datetime) -> int:
-    """Convert one of a task's times, which may be implausible, to a `Position` on the store's steady clock."""
-    seconds = time.timestamp() - (task.clock_offset or 0.0)
-    return min(max(1, int(seconds * 1e6)), 2**52)
-
-
 class LimitHooks(ExecutorHooks):
     """The hooks for limited tasks. Each task passes through them twice: from the broker, and then as a `Claim`."""
 
@@ -86,6 +80,7 @@ class LimitHooks(ExecutorHooks):
         self._loop = asyncio.get_running_loop()
         self._claimer = Claimer(executor, backups)
         self._announcer = Announcer(executor, self._claimer, backups)
+        self.companions = [SuspensionHooks(executor, self._claimer, self._announcer)]
         self._timers: dict[HeldTask, asyncio.TimerHandle] = {}
         self._running: set[HeldTask] = set()
 
@@ -144,7 +139,6 @@ class LimitHooks(ExecutorHooks):
 
     async def _entry(self, held: HeldTask, limit: Limit) -> Entry:
         task = held.task
-        delivery = held.delivery
         try:
             key = held.definition.limit_key(task.args)
         except TaskArgumentError:
@@ -157,27 +151,15 @@ class LimitHooks(ExecutorHooks):
         if task.deadline is not None and task.attempt == 1:
             now = now_of(task, self._config.now(), self._executor.store.clock)
             expires_s = (task.deadline - now).total_seconds() + DEADLINE_MARGIN_S
-        return Entry(
-            id=task.id,
-            name=task.name,
-            attempt=task.attempt,
-            digest=hashlib.blake2b(delivery.body, digest_size=8).hexdigest(),
-            key=self._key(limit, key.hash),
+        return replace(
+            entry_of(held, self._key(limit, key.hash)),
             per=limit.per,
             label=key.label,
             rule=rule_of(limit),
-            queue=delivery.queue,
-            level=PRIORITIES.index(task.priority),
-            priority=delivery.priority,
-            content_type=delivery.content_type,
-            created=_position(task, task.created) if limit.per else None,
-            due=_position(task, max(task.created, task.not_before or task.created)),
+            created=position_of(task, task.created) if limit.per else None,
             # A retried or delayed task must not replace the tasks that were submitted after it.
-            position=_position(task, task.created) if limit.keep_latest else None,
+            position=position_of(task, task.created) if limit.keep_latest else None,
             expires_s=expires_s,
-            review_s=REVIEW_S if task.unique_until or FLOW in task.id else None,
-            has_payloads=has_references(task.args) is not None,
-            is_redelivered=delivery.redelivered,
         )
 
     def _key(self, limit: Limit, hashed: str) -> str:

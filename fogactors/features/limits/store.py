@@ -13,6 +13,9 @@ The keys of a *fair* limit share its rate and its `at_once`. Such a limit is one
 its *gate*. Its keys wait in another sorted set, scored by the *round* of their next turn. A turn advances the key's
 round by the inverse of its weight, as in self-clocked fair queueing (Golestani, 1994).
 
+A *suspended* task waits for a time, a signal or a result. It is in the second schedule, and returns to its list when it
+is due or woken. If it has no limit, it belongs to its service's `WAITS`.
+
 A limit's *rule* is a `Rule`, and an *override* replaces a part of it. Workers *announce* their rules, and the
 worker whose rule is in effect is the limit's *owner*. Rates use the generic cell rate algorithm (ITU-T I.371).
 
@@ -57,7 +60,7 @@ from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import transient
 from fogactors.tasks.define.retry import LimitPause
 from fogactors.util.entropy import random_hex
-from fogactors.wire.access import EXECUTORS, SUBMITTERS, RedisGrants
+from fogactors.wire.access import EXECUTORS, RECORDERS, RedisGrants
 from fogactors.wire.calls import BAD_VALUE
 
 BATCH: Final = 200
@@ -104,6 +107,8 @@ MAX_CANCELLED_KEYS: Final = 50_000
 """The number of cancelled keys that the store remembers. It forgets the oldest ones first."""
 CANCELLED: Final = -1
 """The position of a task that was not added because its key was cancelled."""
+WAITS: Final = "<waits>"
+"""The name of the limit that holds the suspended tasks that have no other. It restricts nothing."""
 
 TASKS: Final = "fog:limit:tasks"
 BODIES: Final = "fog:limit:bodies"
@@ -136,7 +141,7 @@ LIMIT_GRANTS: Final[RedisGrants] = {
         "&fog:limit:* +publish +subscribe",
     ),
     EXECUTORS: ("~fog:limit:statuses +pexpire +zremrangebyscore",),
-    SUBMITTERS: (f"~{TASKS} +hget",),
+    RECORDERS: (f"~{TASKS} +hget", f"~{DISMISSED}* +zadd", f"&{CHANNEL}* +publish"),
     ("task-submitter", "task-worker"): (f"~{LIMITS} +hgetall",),
     ("submitter", "task-submitter"): (
         f"~{LIMITS} ~{LISTS} ~{CLAIMS} +hkeys +zrange",
@@ -175,6 +180,13 @@ class Rule(Struct, frozen=True):
     is_fair: bool = False
 
 
+class Suspension(Struct, frozen=True):
+    """The longest time in seconds for which a task is suspended, and a description of what it waits for."""
+
+    delay_s: float
+    note: str
+
+
 class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A task in a fair queue, without its message.
 
@@ -191,6 +203,8 @@ class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         expires_s: The seconds until the task's deadline, as of when it was added.
         review_s: The interval at which a worker must check the waiting task, if any.
         has_payloads: Whether the task must download payloads between its claim and its start.
+        has_waited: Whether the stored message is the copy that has a `first_step`.
+        suspension: The task's suspension, while it lasts.
         failures: The number of times that the task's permit has expired, or that its attempt has crashed.
     """
 
@@ -215,6 +229,8 @@ class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_redelivered: bool = False
     is_replaced: bool = False
     failures: int = 0
+    has_waited: bool = False
+    suspension: Suspension | None = None
 
     @property
     def service(self) -> str:
@@ -229,6 +245,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
         is_kept: Whether the permit is still needed, because a thread of the task is still running.
         keeps_deadline: Whether a task that was claimed without a turn must be dismissed again if it has expired.
         pause: The pause that the task has requested.
+        suspension: The suspension that the task has requested.
     """
 
     permit: str
@@ -238,6 +255,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     is_kept: bool = False
     keeps_deadline: bool = False
     pause: LimitPause | None = None
+    suspension: Suspension | None = None
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -434,7 +452,7 @@ class LimitStore(FeatureStore):
         """Return the sorted names of a service's limits."""
         limits: list[bytes] = await self.transport.command("list the limits", "HKEYS", LIMITS, durable=False)
         pairs = (limit.decode(errors="replace").partition(" ") for limit in limits)
-        return sorted(name for owner, _, name in pairs if owner == service)
+        return sorted(name for owner, _, name in pairs if owner == service and name != WAITS)
 
     async def remove_service(self, service: str, queues: Sequence[str]) -> None:
         """Delete the limits and the rate states of a service that has no workers. Limits that have tasks are kept."""

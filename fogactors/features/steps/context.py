@@ -1,17 +1,27 @@
-"""`Context`, which adds steps to the context of a running task."""
+"""`Context`, which adds steps and waits to the context of a running task."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, overload
 
-from fogactors.errors import TaskDefinitionError
+from fogactors.errors import TaskDefinitionError, UsageError
 from fogactors.tasks.define.context import AttemptContext
 from fogactors.tasks.define.unawaited import must_await
-lazy from fogactors.features.steps.step import Step
+from fogactors.util.durations import Duration, to_seconds
+lazy from fogactors.features.steps.step import Step, is_in_step, reserving, step_client
+lazy from fogactors.features.steps.store import check_name
+lazy from fogactors.features.steps.suspender import Pending, Suspender
+lazy from fogactors.features.steps.waits import Waits
+lazy from fogactors.tasks.define.options import is_number
+lazy from fogactors.tasks.define.retry import MAX_DELAY_S
+lazy from fogactors.tasks.define.task import Work, call_advice
+lazy from fogactors.tasks.slot import offloadable_task
+lazy from fogactors.util.bridge import in_event_loop
 
 
 class Context(AttemptContext):
-    """Information about the current attempt of a task, with methods for reporting progress and running steps.
+    """Information about the current attempt of a task, with methods for reporting progress, running steps and waiting.
 
     To receive the context, give the task function a parameter whose default is `Context()`::
 
@@ -36,7 +46,7 @@ class Context(AttemptContext):
         log: A standard logger named after the task. Its records appear in the worker's log along with the task's IDs.
     """
 
-    __slots__ = ()
+    __slots__ = ("_suspender",)
 
     @overload
     async def step[**P, R](
@@ -79,7 +89,8 @@ class Context(AttemptContext):
             StoreError: The store rejected the request or was unavailable for a minute. If the task does not catch
                 the timeout error, it is requeued without using an attempt.
         """
-        return await self._step(name, fn, args, kwargs).run()
+        with self._running():
+            return await self._step(name, fn, args, kwargs).run()
 
     def blocking_step[**P, R](self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a step from a synchronous task. This is the blocking equivalent of `step`.
@@ -98,7 +109,152 @@ class Context(AttemptContext):
             TaskResultError: The result cannot be encoded as JSON, is too large, or does not match the annotation.
             StoreError: The store rejected the request or was unavailable for a minute. See `step`.
         """
-        return self._step(name, fn, args, kwargs).run_blocking()
+        with self._running():
+            return self._step(name, fn, args, kwargs).run_blocking()
+
+    @must_await("ctx.blocking_sleep(...)")
+    async def sleep(self, name: str, duration: Duration) -> None:
+        """Wait for a time, without occupying a worker.
+
+        Like every wait, this *suspends* the task: the function is interrupted, and later runs again from the top,
+        skipping its finished steps and waits. A suspension uses no attempt and none of the time limit.
+
+        Args:
+            name: A name that is unique among the task's steps and waits.
+            duration: The time in seconds, counted from when the task first reaches this wait.
+
+        Raises:
+            TaskDefinitionError: The name is invalid or already in use, or the wait is inside a step.
+            UsageError: The task is not running on a worker, or has `offload=True`.
+        """
+        await self._wait(name, Waits.sleep, _seconds(name, duration))
+
+    @overload
+    async def wait_for[T](self, name: str, kind: type[T], /, *, timeout: Duration) -> T: ...
+    @overload
+    async def wait_for(self, name: str, kind: Any = Any, /, *, timeout: Duration) -> Any: ...
+    @must_await("ctx.blocking_wait_for(...)")
+    async def wait_for(self, name: str, kind: Any = Any, /, *, timeout: Duration) -> Any:
+        """Wait for a signal that `Handle.signal` sends. See `sleep` for how a task waits.
+
+        Args:
+            name: The name of the signal, which is unique among the task's steps and waits.
+            kind: The type of the signal's value. By default, any value is accepted.
+            timeout: The maximum time in seconds, counted from when the task first reaches this wait.
+
+        Returns:
+            The value of the signal.
+
+        Raises:
+            WaitTimeout: The signal did not arrive in time. This is a subclass of `TimeoutError`.
+        """
+        return await self._wait(name, Waits.signal, kind, _seconds(name, timeout))
+
+    @overload
+    async def run[R](self, name: str, work: Work[Work[R]], /) -> R: ...
+    @overload
+    async def run[R](self, name: str, work: Work[R], /) -> R: ...
+    @must_await("ctx.blocking_run(...)")
+    async def run(self, name: str, work: Work[Any], /) -> Any:
+        """Submit a task or a flow once, and wait for its result. See `sleep` for how a task waits.
+
+        Cancelling this task also cancels the work.
+
+        Args:
+            name: A name that is unique among the task's steps and waits.
+            work: A `task.call(...)` or a flow.
+
+        Returns:
+            The result of the work.
+
+        Raises:
+            TaskFailed: The work has failed. See `Handle.result` for the other outcomes.
+        """
+        return await self._wait(name, Waits.run, _checked(work))
+
+    def blocking_sleep(self, name: str, duration: Duration) -> None:
+        """Wait for a time in a synchronous task. This is the blocking equivalent of `sleep`.
+
+        Args:
+            name: A name that is unique among the task's steps and waits.
+            duration: The time in seconds.
+        """
+        self._blocking_wait(name, Waits.sleep, _seconds(name, duration))
+
+    @overload
+    def blocking_wait_for[T](self, name: str, kind: type[T], /, *, timeout: Duration) -> T: ...
+    @overload
+    def blocking_wait_for(self, name: str, kind: Any = Any, /, *, timeout: Duration) -> Any: ...
+    def blocking_wait_for(self, name: str, kind: Any = Any, /, *, timeout: Duration) -> Any:
+        """Wait for a signal in a synchronous task. This is the blocking equivalent of `wait_for`.
+
+        Args:
+            name: The name of the signal.
+            kind: The type of the signal's value.
+            timeout: The maximum time in seconds.
+
+        Returns:
+            The value of the signal.
+
+        Raises:
+            WaitTimeout: The signal did not arrive in time.
+        """
+        return self._blocking_wait(name, Waits.signal, kind, _seconds(name, timeout))
+
+    @overload
+    def blocking_run[R](self, name: str, work: Work[Work[R]], /) -> R: ...
+    @overload
+    def blocking_run[R](self, name: str, work: Work[R], /) -> R: ...
+    def blocking_run(self, name: str, work: Work[Any], /) -> Any:
+        """Run a task or a flow from a synchronous task. This is the blocking equivalent of `run`.
+
+        Args:
+            name: A name that is unique among the task's steps and waits.
+            work: A `task.call(...)` or a flow.
+
+        Returns:
+            The result of the work.
+
+        Raises:
+            TaskFailed: The work has failed.
+        """
+        return self._blocking_wait(name, Waits.run, _checked(work))
+
+    async def _wait(self, name: str, poll: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        waits = self._waits(name)
+        with reserving(self._steps, name):
+            while True:
+                with self._running():
+                    value = await waits.poll(name, partial(poll, waits, name, *args))
+                if not isinstance(value, Pending):
+                    return value
+                await self._suspender.block(value)
+
+    def _blocking_wait(self, name: str, poll: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        waits = self._waits(name)
+        if in_event_loop():
+            raise TaskDefinitionError(f"wait {name!r}: async code must await ctx.sleep, ctx.wait_for or ctx.run")
+        with reserving(self._steps, name), self._running():
+            value = waits.client.from_thread(waits.poll, name, partial(poll, waits, name, *args))
+        if isinstance(value, Pending):
+            self._suspender.unwind(value)
+        return value
+
+    def _waits(self, name: str) -> Waits:
+        check_name(name)
+        client = step_client() if self.id else None
+        if client is None:
+            raise UsageError(f"wait {name!r}: only a task on a worker can wait; in a test, use service.testing()")
+        if is_in_step.get():
+            raise TaskDefinitionError(f"wait {name!r} is inside a step; call it from the task's function instead")
+        if offloadable_task() is not None:
+            raise UsageError(f"wait {name!r}: a task with offload=True cannot wait, because it may run at the center")
+        return Waits(self.id, self._fingerprint, client, self.log)
+
+    def _running(self) -> AbstractContextManager[None]:
+        if not hasattr(self, "_suspender"):
+            self._suspender = Suspender()
+        return self._suspender.running()
 
     def _step(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step:
         if not callable(fn):
@@ -107,3 +263,16 @@ class Context(AttemptContext):
                 "as in ctx.step(name, fn, a, b)"
             )
         return Step(self.id, self._fingerprint, self._steps, name, partial(fn, *args, **kwargs))
+
+
+def _seconds(name: str, duration: Duration) -> float:
+    seconds = to_seconds(duration)
+    if not (is_number(seconds) and 0 <= seconds <= MAX_DELAY_S):
+        raise TaskDefinitionError(f"wait {name!r}: the time must be from 0 seconds to a year, not {duration!r}")
+    return seconds
+
+
+def _checked(work: Work[Any]) -> Work[Any]:
+    if not isinstance(work, Work):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise TaskDefinitionError(f"ctx.run takes a call or a flow, not {work!r:.80}; {call_advice(work)}")
+    return work

@@ -9,7 +9,8 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-from msgspec import Raw
+from msgspec import Raw, json
+from msgspec.structs import replace
 
 from fogactors.errors import (
     StepStoreUnavailable,
@@ -19,7 +20,10 @@ from fogactors.errors import (
     StoreUnreachable,
     TaskResultError,
 )
-from fogactors.features.steps.store import StepStore, expiry_follow_up, steps_key
+from fogactors.features.steps.children import cancel_children
+from fogactors.features.steps.saved import ResumptionHooks, SavedSteps
+from fogactors.features.steps.store import MAX_SUSPENSION_S, StepStore, Wait, expiry_follow_up, steps_key
+from fogactors.features.steps.suspender import AsyncAttempt, Pending, current_attempt
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
 from fogactors.payloads.retries import PERMANENT
@@ -30,7 +34,7 @@ from fogactors.tasks.define.task import TaskDef
 from fogactors.tasks.executor.admission import UNKNOWN_TASK
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
-from fogactors.tasks.executor.outcomes import POSTPONING, Cancelled, Outcome, delay_of
+from fogactors.tasks.executor.outcomes import POSTPONING, Cancelled, Outcome, Suspended, delay_of
 from fogactors.tasks.executor.transfers import MAX_WAITING_UPLOADS, SLOW_UPLOAD_S
 from fogactors.tasks.run.process.relay import current_steps
 from fogactors.util.bridge import LoopCall
@@ -76,6 +80,9 @@ class StepHooks(ExecutorHooks):
         """The unfinished writes that have payloads, by task ID and step name."""
         self._deadlines: dict[str, float] = {}
         """The time at which each running task reaches its time limit."""
+        self._saved: dict[HeldTask, SavedSteps] = {}
+        self._running: dict[str, SavedSteps] = {}
+        self.companions = [ResumptionHooks(executor, self._saved)]
 
     def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
         return bool(definition.contexts) or definition is UNKNOWN_TASK
@@ -83,9 +90,18 @@ class StepHooks(ExecutorHooks):
     def enter(self, held: HeldTask) -> None:
         current_steps.set(self)
         self._deadlines[held.task.id] = loop_time() + held.limit_s
+        self._running[held.task.id] = self._saved.setdefault(held, SavedSteps(held))
+        job = asyncio.current_task()
+        if held.definition.mode == "async" and job is not None:
+            current_attempt.set(AsyncAttempt(job, partial(self._suspend, held)))
+
+    def _suspend(self, held: HeldTask, wait: Pending) -> None:
+        self._executor.stop(held, Suspended(wait.delay_s, wait.note))
 
     def finished(self, held: HeldTask) -> None:
         task_id = held.task.id
+        if self._running.get(task_id) is self._saved.get(held):
+            self._running.pop(task_id, None)
         self._deadlines.pop(task_id, None)
 
         def on_expired(has_holds: int | None) -> None:
@@ -96,14 +112,18 @@ class StepHooks(ExecutorHooks):
             held.follow_ups += (expiry_follow_up(task_id, self._executor.config.result_ttl_s, on_expired),)
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
-        """Renew the steps of a task that will run again."""
+        """Renew the steps of a task that will run again, or cancel the work of one that will not."""
         task = held.task
+        may_have_waited = task.first_step is not None or task.attempt > 1 or held.delivery.redelivered
+        if isinstance(outcome, Cancelled) and not outcome.may_resume and may_have_waited:
+            await cancel_children(self._executor, held, is_certain=task.first_step is not None)
         may_have_steps = held.started is not None or task.attempt > 1 or task.generation > 0 or task.hops > 0
         if may_have_steps and isinstance(outcome, POSTPONING):
             renew = partial(StepStore(self._store).renew, task.id, delay_of(outcome) + self._ttl_s)
             await self._executor.guarded.write(renew)
 
     def forget(self, held: HeldTask) -> None:
+        self._saved.pop(held, None)
         self._pins.pop(held.task.id, None)
         has_steps = held.task.id in self._tasks_with_steps
         self._tasks_with_steps.discard(held.task.id)
@@ -137,6 +157,21 @@ class StepHooks(ExecutorHooks):
         self._uploads[task_id, name] = write
         write.add_done_callback(lambda _: self._uploads.pop((task_id, name), None))
         return await self._wait_for_upload(task_id, name, write)
+
+    async def start_wait(self, task_id: str, name: str, value: str) -> tuple[str, float]:
+        clock = self._store.clock
+        now = self._executor.config.now()
+        new = replace(json.decode(value, type=Wait), since=now, clock_offset=clock.offset)
+        stored = await self.get(task_id, name) or await self.put(task_id, name, json.encode(new).decode())
+        wait = json.decode(stored, type=Wait)
+
+        steps = self._running.get(task_id)
+        if wait.child and steps is not None and wait.child not in steps.children:
+            with suppress(StoreFull):  # The hold wakes the task, which also polls.
+                await self._store.holds.hold(task_id, [wait.child], self._ttl_s + MAX_SUSPENSION_S)
+            steps.children.add(wait.child)
+        elapsed = clock.now_for(wait.clock_offset, now, wait.since) - (wait.since or now)
+        return stored, elapsed.total_seconds()
 
     async def _wait_for_upload(self, task_id: str, name: str, upload: asyncio.Task[str]) -> str:
         """Wait for a write that has payloads. Just before the task's time limit, requeue the task instead."""
@@ -225,7 +260,9 @@ class StepHooks(ExecutorHooks):
 
     async def _get(self, task_id: str, name: str) -> str | None:
         try:
-            value = await StepStore(self._store).get(task_id, name)
+            steps = self._running.get(task_id)
+            store = StepStore(self._store)
+            value = await (store.get(task_id, name) if steps is None else steps.get(store, name))
         except StoreFull as error:
             # The task has no steps yet, so it can wait in the broker, where the wait does not use up its time limit.
             raise StepStoreUnavailable(f"step {name!r} cannot start: {error}") from error
@@ -241,17 +278,19 @@ class StepHooks(ExecutorHooks):
             # A later attempt gets these IDs from the step, and may read their results.
             with suppress(StoreFull):  # `fogactors status` reports this. The results keep their normal retention.
                 await self._store.holds.hold(task_id, task_ids, self._ttl_s)
-            return await StepStore(self._store).put(task_id, name, value, self._ttl_s)
+            stored = await StepStore(self._store).put(task_id, name, value, self._ttl_s)
         except StoreUnavailable:
             self._is_writable = False
             raise
+        steps = self._running.get(task_id)
+        return stored if steps is None else steps.found(name, stored)
 
     async def _expire(self, task_id: str) -> None:
         """Apply the result TTL to a finished task's steps, and to the results that they refer to."""
         with suppress(StoreError):  # If this fails, the reaper reclaims the steps.
             await StepStore(self._store).expire(task_id, self._executor.config.result_ttl_s)
 
-    def from_thread[T](self, method: Callable[..., Awaitable[T]], *args: str) -> T:
+    def from_thread[T](self, method: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""
         # Avoid `anyio.from_thread`, which rejects calls from a thread that has exceeded its time limit. The result of
         # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for

@@ -8,6 +8,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -15,11 +16,12 @@ import anyio
 import anyio.to_thread
 
 from fogactors.errors import TaskDefinitionError, TaskResultError
+from fogactors.features.steps.store import check_name
 from fogactors.payloads.values import LARGE_BYTES, decode_with, encode_result, inflate, shrink
 from fogactors.tasks import slot
 from fogactors.tasks.define.task import contains_handle
 from fogactors.tasks.run.process.channel import channel
-from fogactors.tasks.run.process.frames import GetStep, PutStep
+from fogactors.tasks.run.process.frames import GetStep, PutStep, StartWait
 from fogactors.tasks.run.process.relay import StepClient, current_steps
 from fogactors.tasks.run.threads import ThreadCall, ThreadScope
 from fogactors.tasks.slot import is_child_process
@@ -28,8 +30,7 @@ from fogactors.wire.calls import BAD_VALUE, from_json, reason
 from fogactors.wire.signatures import Decoder, Function
 from fogactors.wire.values import encode_untyped
 
-NAME_LIMIT: Final = 200
-"""The maximum length of a step name, in characters."""
+is_in_step: Final = ContextVar("fogactors step", default=False)
 
 
 class _RelayedSteps:
@@ -41,14 +42,40 @@ class _RelayedSteps:
     async def put(self, task_id: str, name: str, value: str) -> str:
         return from_json(await asyncio.to_thread(channel.request, PutStep(task_id, name, value)))
 
-    def from_thread[T](self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T:
+    async def start_wait(self, task_id: str, name: str, value: str) -> tuple[str, float]:
+        return from_json(await asyncio.to_thread(channel.request, StartWait(task_id, name, value)), tuple[str, float])
+
+    def from_thread[T](self, method: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         return asyncio.run(method(*args))
 
 
-def _step_store() -> StepClient | None:
+def step_client() -> StepClient | None:
+    """Return the client of the running task, if it runs on a worker."""
     if is_child_process():
         return _RelayedSteps()
     return current_steps.get()
+
+
+def stored_name(name: str, fingerprint: str | None) -> str:
+    """Return the name under which a step is stored. Tasks share a step only if their fingerprints are equal."""
+    fingerprint = fingerprint and fingerprint.partition("/")[0]  # An edit appends the fingerprint that it replaced.
+    return f"{name} #{fingerprint}" if fingerprint else name
+
+
+@contextmanager
+def reserving(taken: set[str], name: str) -> Generator[None]:
+    """Reserve a step's name for this attempt. If the step fails, release the name so that the step can be retried."""
+    if name in taken:
+        raise TaskDefinitionError(
+            f"step {name!r}: this task already has a step with this name; "
+            "in a loop, make each name unique, for example by including the item's ID"
+        )
+    taken.add(name)
+    try:
+        yield
+    except BaseException:
+        taken.remove(name)
+        raise
 
 
 class Step:
@@ -56,23 +83,20 @@ class Step:
 
     Args:
         task_id: The ID of the task. It is empty when the function is called directly, and then nothing is stored.
-        fingerprint: The value of `TaskMessage.fingerprint`. Tasks share a step only if their fingerprints are equal.
+        fingerprint: The value of `TaskMessage.fingerprint`.
         taken: The step names that this attempt has already used.
         name: The name of the step.
         call: The step's function, bound to its arguments.
     """
 
     def __init__(self, task_id: str, fingerprint: str | None, taken: set[str], name: str, call: partial[Any]) -> None:
-        if not isinstance(name, str) or not 0 < len(name) <= NAME_LIMIT or not name.isprintable():  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TaskDefinitionError(f"a step name must be a string of 1 to {NAME_LIMIT} characters, not {name!r:.60}")
-
+        check_name(name)
         self._task_id = task_id
         self._name = name
-        fingerprint = fingerprint and fingerprint.partition("/")[0]  # An edit appends the fingerprint that it replaced.
-        self._stored_name = f"{name} #{fingerprint}" if fingerprint else name
+        self._stored_name = stored_name(name, fingerprint)
         self._call = call
         self._taken: set[str] = taken if task_id else set()  # All direct calls share the default context.
-        self._store = _step_store() if task_id else None
+        self._store = step_client() if task_id else None
 
         # A built-in function may have no signature.
         inspected = (lambda: None) if inspect.isbuiltin(call.func) else call.func
@@ -81,7 +105,7 @@ class Step:
 
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
-        with self._reserve_name():
+        with reserving(self._taken, self._name), is_in_step.set(True):
             if self._store is not None:
                 stored = await self._store.get(self._task_id, self._stored_name)
                 if stored is not None:
@@ -127,7 +151,7 @@ class Step:
         store = self._store
         if self._function.is_async or (store is not None and in_event_loop()):
             raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
-        with self._reserve_name():
+        with reserving(self._taken, self._name), is_in_step.set(True):
             value = None
             if store is not None:
                 value = store.from_thread(store.get, self._task_id, self._stored_name)
@@ -140,21 +164,6 @@ class Step:
         if self._store is None:
             return value
         return self._store.from_thread(self._store.put, self._task_id, self._stored_name, value)
-
-    @contextmanager
-    def _reserve_name(self) -> Generator[None]:
-        """Reserve the step's name for this attempt. If the step fails, release the name so the step can be retried."""
-        if self._name in self._taken:
-            raise self._function.definition_error(
-                "this task already has a step with this name; "
-                "in a loop, make each name unique, for example by including the item's ID"
-            )
-        self._taken.add(self._name)
-        try:
-            yield
-        except BaseException:
-            self._taken.remove(self._name)
-            raise
 
     def _encode(self, returned: object) -> str:
         try:

@@ -120,6 +120,18 @@ class BlockingHandle[R](str):
         while (status := self._ask(next_status)) is not None:
             yield status
 
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a value to the task's `Context.wait_for` with the same name.
+
+        Args:
+            name: The name of the wait.
+            value: The value to send.
+
+        Raises:
+            SignalRejected: The task cannot receive this value. See `fogactors.Handle.signal`.
+        """
+        self._ask(lambda handle: handle.signal(name, value))
+
     def cancel(self) -> Cancellation:
         """Cancel the task, whether it is queued or running.
 

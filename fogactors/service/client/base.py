@@ -77,6 +77,14 @@ class Client:
         """Wait up to `timeout` seconds for the outcome of a task or a flow. See `Handle.outcome`."""
         raise self.rejection("wait for a task")
 
+    async def peek(self, task_id: str) -> TaskResult | None:
+        """Return the outcome of a task or a flow, or `None` if it has not finished. Raises `ResultExpired`."""
+        raise self.rejection("wait for a task")
+
+    async def signal(self, task_id: str, name: str, value: bytes) -> None:
+        """Send a signal, whose value is JSON. See `Handle.signal`."""
+        raise self.rejection("send a signal")
+
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return a subset of these tasks' stored results. This is an optimization; callers `wait` for the rest."""
         return []

@@ -25,6 +25,7 @@ from fogactors.tasks.run.interception import Sending, relayed, sending, submit_i
 from fogactors.tasks.run.process.channel import channel
 from fogactors.tasks.run.process.frames import (
     FetchPayloads,
+    PeekResult,
     ReadActor,
     ReadFlowResults,
     RelayedCall,
@@ -32,6 +33,7 @@ from fogactors.tasks.run.process.frames import (
     ReserveFlow,
     ReserveRow,
     SendMessage,
+    SendSignal,
     ServiceOperation,
     SubmitTasks,
     UploadPayloads,
@@ -188,6 +190,12 @@ class ChildClient(RelayClient):
                 if wait_s < WAIT_S:
                     raise ResultTimeout(str(error).replace(f" {wait_s:g} s", f" {timeout:g} s", 1)) from None
 
+    async def peek(self, task_id: str) -> TaskResult | None:
+        return await self._request(PeekResult(checked_id(task_id)), TaskResult | None)
+
+    async def signal(self, task_id: str, name: str, value: bytes) -> None:
+        await self._request(SendSignal(checked_id(task_id), name, value))
+
     async def fetch(self, value: Raw) -> None:
         references = b"".join(reference.encode() for reference in find_references(value))
         await self._request(FetchPayloads(references))
@@ -283,14 +291,8 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
         case ReserveRow():
             await client.upload("", Raw(b""))  # This raises an error if the task may not use an outbox.
             return new_row_id()
-        case WaitForTask():
-            return await client.wait(operation.task_id, operation.timeout_s)
-        case FetchPayloads():
-            return await client.fetch(Raw(operation.references))
-        case CancelRequest():
-            return await client.cancel(operation.task_id, name=operation.name, result_ttl=operation.result_ttl)
-        case Where():
-            return await client.where(operation.task_id)
+        case WaitForTask() | PeekResult() | SendSignal() | FetchPayloads() | CancelRequest() | Where():
+            return await _use_handle(operation, client)
         case ReserveFlow():
             return await client.new_flow_id()
         case ReadFlowResults():
@@ -303,6 +305,24 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
             return await _call(operation, client)
         case ReadActor():
             return await client.read_actor(operation.address, operation.known, operation.timeout_s)
+
+
+async def _use_handle(
+    operation: WaitForTask | PeekResult | SendSignal | FetchPayloads | CancelRequest | Where, client: Client
+) -> object:
+    match operation:
+        case WaitForTask():
+            return await client.wait(operation.task_id, operation.timeout_s)
+        case PeekResult():
+            return await client.peek(operation.task_id)
+        case SendSignal():
+            return await client.signal(operation.task_id, operation.name, operation.value)
+        case FetchPayloads():
+            return await client.fetch(Raw(operation.references))
+        case CancelRequest():
+            return await client.cancel(operation.task_id, name=operation.name, result_ttl=operation.result_ttl)
+        case Where():
+            return await client.where(operation.task_id)
 
 
 async def _submit(call: RelayedCall, client: Client) -> str | RelayedError:

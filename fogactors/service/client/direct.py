@@ -53,8 +53,9 @@ lazy from fogactors.features.history.index import TaskFilter
 lazy from fogactors.features.history.search import TaskSearch, TaskSummary
 lazy from fogactors.features.limits.manage import KnownLimit, LimitClient
 lazy from fogactors.features.schedules.manage import ScheduleClient
+lazy from fogactors.features.steps.signals import send_signal
 lazy from fogactors.runtime.config.settings import Settings
-lazy from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
+lazy from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 
 # A dataclass resolves the names in its annotations, but not those in an alias, so these imports stay lazy.
 type _Actors = Sender | None
@@ -118,6 +119,12 @@ class DirectClient(Client):
 
     async def validate(self, name: str, **options: Any) -> TaskMessage:
         return self.submitter.validate_raw(name, **options)
+
+    async def peek(self, task_id: str) -> TaskResult | None:
+        return await self.submitter.results.peek(task_id)
+
+    async def signal(self, task_id: str, name: str, value: bytes) -> None:
+        await send_signal(self.store, self.peek, task_id, name, value)
 
     async def upload(self, task_id: str, args: Raw) -> None:
         await self.payloads.store_references(args, Holder(task_id))

@@ -8,11 +8,13 @@ from msgspec import Raw
 
 from fogactors.errors import (
     ResultTimeout,
+    SignalRejected,
     TaskCancelled,
     TaskExpired,
     TaskFailed,
     TaskReplaced,
     TaskResultError,
+    UsageError,
     WireError,
     WorkerLost,
 )
@@ -25,6 +27,7 @@ from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.hints import CeleryMethod
 from fogactors.wire.calls import BAD_VALUE, reason
 from fogactors.wire.messages import TaskResult
+from fogactors.wire.values import encode_untyped
 lazy from fogactors.tasks.define.task import TaskDef, Work
 lazy from fogactors.wire.operations import Cancellation, TaskStatus
 lazy from fogactors.wire.secrets import current_secrets
@@ -258,6 +261,31 @@ class Handle[R](str):
             with suppress(ResultTimeout):  # Unlike a sleep, this returns as soon as the task finishes.
                 await self.outcome(POLL_S)
 
+    @must_await("service.blocking.handle(id).signal(...)")
+    async def signal(self, name: str, value: object = None) -> None:
+        """Send a value to the task's `Context.wait_for` with the same name.
+
+        When this method returns, the signal is stored, even if the task has not reached its wait or has not started.
+        A name receives one value. It is safe to send the same value again.
+
+        Args:
+            name: The name of the wait.
+            value: The value, which must not contain files or exceed 64 KiB as JSON.
+
+        Raises:
+            SignalRejected: The task has finished, the wait has timed out or has another value, or the value does not
+                match the type that the task is waiting for.
+            UsageError: The handle does not belong to a service.
+        """
+        send = getattr(self._client, "signal", None)
+        if send is None:
+            raise UsageError(f"{self} cannot receive a signal through this handle; use service.handle(id).signal(...)")
+        try:
+            encoded = encode_untyped(value)
+        except BAD_VALUE as error:
+            raise SignalRejected(f"signal {name!r}: the value cannot be sent: {reason(error)}") from error
+        await send(self.id, name, encoded)
+
     @must_await("service.blocking.handle(id).cancel()")
     async def cancel(self) -> Cancellation:
         """Cancel the task, whether it is queued, delayed or running.
@@ -288,6 +316,11 @@ def use_prefetched(handle: Handle[Any], result: TaskResult, returns: Any) -> Any
 async def encoded_value(handle: Handle[Any], result: TaskResult) -> Raw:
     """Return the JSON of a result's value without downloading its payloads. Raises the errors of `Handle.result`."""
     return await handle._value_of(result)  # pyright: ignore[reportPrivateUsage]
+
+
+def decode_encoded(handle: Handle[Any], value: Raw) -> Any:
+    """Decode the JSON that `encoded_value` has returned, once its payloads are downloaded. Raises `WireError`."""
+    return handle._decode(value, None)  # pyright: ignore[reportPrivateUsage]
 
 
 def unread_ttl_s(handle: Handle[Any], default_s: float) -> float | None:

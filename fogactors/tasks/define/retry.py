@@ -21,6 +21,7 @@ from fogactors.errors import (
     TaskDefinitionError,
     TaskResultError,
     UnknownTask,
+    WaitTimeout,
 )
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.units import span
@@ -125,6 +126,14 @@ class Resubmitted(Retry):
     """An exception that an adapter raises if the task has already submitted its next attempt, as Celery's tasks do."""
 
 
+class Suspend(BaseException):
+    """The exception that unwinds a synchronous task, so that it can wait without a worker. Do not catch it."""
+
+    def __init__(self, delay_s: float, note: str) -> None:
+        super().__init__(note)
+        self.delay_s = delay_s
+
+
 class PermanentError(Exception):
     """An exception that a task or handler raises to fail permanently, even if attempts remain."""
 
@@ -160,6 +169,7 @@ _NON_RETRYABLE: Final = (
     TaskDefinitionError,
     TaskResultError,
     UnknownTask,
+    WaitTimeout,
 )
 """The errors that are never retried, regardless of the policy, because the same message would fail in the same way."""
 
@@ -296,7 +306,7 @@ class Classified(Struct, frozen=True, array_like=True):
 
 def classify(error: BaseException, policy: RetryPolicy) -> Classified:
     """Describe an exception that user code has raised."""
-    retry_after_s = error.delay_s if isinstance(error, Retry) else None
+    retry_after_s = error.delay_s if isinstance(error, Retry | Suspend) else None
     reason: Reason = "failed"
     if isinstance(error, errors.TimeLimitExceeded):
         reason = "time_limit"

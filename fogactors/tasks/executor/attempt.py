@@ -36,7 +36,15 @@ from fogactors.payloads.backends import run_local
 from fogactors.payloads.local import close_directory
 from fogactors.payloads.references import find_references, has_references
 from fogactors.tasks.define.context import AttemptInfo
-from fogactors.tasks.define.retry import Classified, LimitPause, Resubmitted, Skip, classify, unwrap_step_outage
+from fogactors.tasks.define.retry import (
+    Classified,
+    LimitPause,
+    Resubmitted,
+    Skip,
+    Suspend,
+    classify,
+    unwrap_step_outage,
+)
 from fogactors.tasks.define.task import Outline, TaskDef, Work
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorHooks
@@ -50,6 +58,7 @@ from fogactors.tasks.executor.outcomes import (
     RetryLater,
     Returned,
     Succeeded,
+    Suspended,
 )
 from fogactors.tasks.executor.transfers import ResultUploader
 from fogactors.tasks.run.interception import NO_RETRIES, Interceptor, intercept
@@ -272,6 +281,8 @@ class Attempt:
         # A long store outage must not use up the attempts of every queued task.
         if error.type == StepStoreUnavailable.__name__:
             return NotRun(error.message)
+        if error.type == Suspend.__name__ and failure.retry_after_s is not None:
+            return Suspended(failure.retry_after_s, error.message)
         if failure.pause is not None:
             return _throttled(held, failure.pause, error.message)
         if error.type == Resubmitted.__name__:

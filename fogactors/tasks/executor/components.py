@@ -109,7 +109,8 @@ class Components:
         context = _create_context(setup, system.events.emit, jobs, callbacks, self.cancellations, self._attach)
         self.state = state
         self.context = context
-        self.hooks = [create(context) for create in setup.hooks]
+        features = [create(context) for create in setup.hooks]
+        self.hooks = [hooks for feature in features for hooks in (feature, *feature.companions)]
 
         # The path of a task.
         self.intake = Intake(context, state, routes.topology, callbacks.delivered)

@@ -1,6 +1,6 @@
 """The hooks that let a feature extend task execution. `fogactors.features.worker` lists their implementations."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from msgspec import Struct
@@ -63,7 +63,7 @@ class ExecutorHooks:
     """
 
     prepares: ClassVar[bool] = True
-    """If false, the task may skip preparation, and which calls `prepare`, `acquire` and `start`."""
+    """If false, the task may skip preparation, which calls `prepare`, `acquire` and `start`."""
     settles: ClassVar[bool] = True
     """If false, a successful task may skip `settling` and `settled`, so that its result can be stored in a batch.
 
@@ -71,6 +71,8 @@ class ExecutorHooks:
     """
     moves: ClassVar[bool] = False
     """If true, a task from the broker does not run. Instead, `acquire` moves it to a stored source."""
+    companions: Sequence[ExecutorHooks] = ()
+    """Other hooks that share the state of this object, but apply to different tasks."""
 
     def __init__(self, executor: ExecutorContext) -> None:
         self._executor = executor

@@ -91,6 +91,13 @@ class Postponed(Struct, frozen=True):
     delay_s: float
 
 
+class Suspended(Struct, frozen=True):
+    """The task waits for something that `note` describes. It runs again when that arrives, or in `delay_s` seconds."""
+
+    delay_s: float
+    note: str
+
+
 class Moved(Struct, frozen=True):
     """The task must wait for its turn in the store. Moving it there needs no capacity, and can have another outcome."""
 
@@ -120,21 +127,20 @@ class Recycled(Struct, frozen=True):
     """The message is close to the broker's delivery limit, so it is replaced by a copy with a delivery count of 0."""
 
 
-AttemptOutcome = (
-    Succeeded | RetryLater | FailedPermanently | Cancelled | Crashed | NotRun | Mismatch | Returned | Postponed
-)
+Unfinished = Crashed | NotRun | Mismatch | Returned | Postponed | Suspended
+AttemptOutcome = Succeeded | RetryLater | FailedPermanently | Cancelled | Unfinished
 Outcome = AttemptOutcome | Duplicate | Recorded | Moved | Early | TooLarge | Recycled
 
 CONCLUSIVE: Final = (Succeeded, RetryLater, FailedPermanently, Cancelled, Recorded)
 """The outcomes that conclude an attempt. After any other outcome, the same attempt still has to run."""
-POSTPONING: Final = (RetryLater, Postponed, Early, NotRun, Mismatch, TooLarge, Recycled)
-"""The outcomes after which a copy of the task waits in the broker."""
+POSTPONING: Final = (RetryLater, Postponed, Suspended, Early, NotRun, Mismatch, TooLarge, Recycled)
+"""The outcomes after which a copy of the task waits in the broker, or is suspended."""
 
 
 def delay_of(outcome: Outcome) -> float:
     """Return the seconds for which an outcome delays its task. Short backoffs count as 0."""
     match outcome:
-        case RetryLater() | Postponed():
+        case RetryLater() | Postponed() | Suspended():
             return outcome.delay_s
         case Early():
             return outcome.rest_s

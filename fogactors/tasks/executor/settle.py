@@ -47,6 +47,7 @@ from fogactors.tasks.events import (
     MessageUnknown,
     TaskFinished,
     TaskRequeued,
+    TaskSuspended,
     WorkerCrashed,
 )
 from fogactors.tasks.executor.admission import now_of
@@ -70,6 +71,7 @@ from fogactors.tasks.executor.outcomes import (
     RetryLater,
     Returned,
     Succeeded,
+    Suspended,
     TooLarge,
 )
 from fogactors.tasks.executor.passed_on import PassedOn
@@ -223,21 +225,28 @@ class Settler:
             case Returned(reason):
                 await self._return(held, reason)
                 return
-            case NotRun(reason):
-                await self._requeue_copy(held, backoff_for_hops(held.task.hops))
-                self._report_requeue(held, reason)
-            case Postponed(delay_s):
-                await self._requeue_copy(held, delay_s, unknown_s=0)
-            case Early(rest_s):
-                await self._delay(held, rest_s)
-            case Recycled():
-                await self._recycle(held)
+            case NotRun() | Postponed() | Suspended() | Early() | Recycled():
+                await self._postpone(held, outcome)
             case Mismatch() | TooLarge():
                 await self._pass_on(held, outcome)
                 return
             case _:
                 assert_never(outcome)
         await held.delivery.ack()
+
+    async def _postpone(self, held: HeldTask, outcome: NotRun | Postponed | Suspended | Early | Recycled) -> None:
+        match outcome:
+            case NotRun(reason):
+                await self._requeue_copy(held, backoff_for_hops(held.task.hops))
+                self._report_requeue(held, reason)
+            case Postponed(delay_s):
+                await self._requeue_copy(held, delay_s, unknown_s=0)
+            case Suspended():
+                await self._suspend(held, outcome)
+            case Early(rest_s):
+                await self._delay(held, rest_s)
+            case Recycled():
+                await self._recycle(held)
 
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:
         result = self._result(held, "cancelled")
@@ -314,6 +323,13 @@ class Settler:
             if task is not None and self._history is not None:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
+
+    async def _suspend(self, held: HeldTask, outcome: Suspended) -> None:
+        """Let a feature keep a task that waits. If none can, poll through the delay queues."""
+        self._crashes.release(held)
+        poll_s = min(max(outcome.delay_s, MIN_STEP_S), backoff_for_hops(held.task.hops))
+        await self._requeue_copy(held, poll_s, crashes=0, unknown_s=0, first_step=held.task.first_step)
+        self._emit(TaskSuspended(**self._event_fields(held), note=outcome.note))
 
     async def _settle_crash(self, held: HeldTask, error: str) -> None:
         await _report(held, ErrorInfo(type=ChildCrashed.__name__, message=error), "worker_lost", is_final=False)

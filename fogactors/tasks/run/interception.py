@@ -20,7 +20,7 @@ lazy import anyio.to_thread
 
 from fogactors import errors
 from fogactors.tasks.define.middleware import Execution, Failure, Middleware, Outgoing, installed
-from fogactors.tasks.define.retry import RetryPolicy, Skip, Throttled, reason_of, unwrap_step_outage
+from fogactors.tasks.define.retry import RetryPolicy, Skip, Suspend, Throttled, reason_of, unwrap_step_outage
 from fogactors.util.clock import is_simulated, utc_now
 from fogactors.util.tracing import correlated, traced, traceparent
 from fogactors.wire.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
@@ -40,7 +40,7 @@ Stamp = tuple[dict[str, str] | None, str | None]
 """The headers and the `traceparent` that submit middleware has chosen for a message."""
 
 NO_RETRIES: Final = RetryPolicy()
-_UNCOUNTED: Final = (errors.StepStoreUnavailable, errors.StartFailed, Throttled)
+_UNCOUNTED: Final = (errors.StepStoreUnavailable, errors.StartFailed, Suspend, Throttled)
 """The exceptions after which a task runs again without using an attempt."""
 _UNUSED: Final = nullcontext()
 _relayed: Final[ContextVar[Stamp | None]] = ContextVar("fogactors relayed stamp", default=None)

@@ -2,12 +2,12 @@
 
 --- @import fogactors.features.actors.store: HOLDER, PREFIX
 
-function hooks.actors_on_recorded(task_id)
-  for _, holder in ipairs(redis.pcall('SMEMBERS', hold_key(task_id))) do
-    local timer, service = string.match(holder, '^' .. HOLDER .. '(([^/]*)/.*)$')
-    if timer then -- If this fails, the timer still runs when it is due.
-      redis.pcall('ZADD', PREFIX .. 'timers:' .. service, 'LT', now_ms(), timer)
-      redis.pcall('PUBLISH', PREFIX .. 'wake:' .. service, '{}')
-    end
+-- Returns whether the holder is an actor.
+function hooks.wake_actor(holder)
+  local timer, service = string.match(holder, '^' .. HOLDER .. '(([^/]*)/.*)$')
+  if timer then -- If this fails, the timer still runs when it is due.
+    redis.pcall('ZADD', PREFIX .. 'timers:' .. service, 'LT', now_ms(), timer)
+    redis.pcall('PUBLISH', PREFIX .. 'wake:' .. service, '{}')
   end
+  return timer ~= nil
 end

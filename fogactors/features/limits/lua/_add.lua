@@ -1,7 +1,7 @@
 -- Functions that add tasks to the fair queues, within the memory budget.
 
 --- @include budget/_fixed_share
---- @include limits/_damage
+--- @include limits/_suspension
 --- @import fogactors.features.limits.store: BACKUPS, BODIES, MAX_OVERFLOW_DELAY_S, SHARE, TASKS, TASK_BYTES
 --- @import fogactors.features.limits.store: CLOCK_ERROR_S, TOGETHER_S, USAGE
 
@@ -9,12 +9,14 @@ local spare_bytes
 local latest_position = math.floor((now + CLOCK_ERROR_S) * 1e6) -- A later time comes from a wrong clock.
 
 -- Returns whether the budget allows another task. The largest keys and limits reach their thresholds first.
-local function has_room(key, size)
+local function has_room(task)
+  local key, size = task.key, task.size
   local state, limit = load_key(key)
   spare_bytes = spare_bytes or rest_of_share(SHARE, tonumber(call('HGET', USAGE, 'bytes')) or 0)
   local spare = spare_bytes - added_bytes
   local can_start = state.waiting == 0 and key_due(key) <= now
-  if can_start and limit.interval < 1 and not next(limit.queues) then return true end -- Its memory use is brief.
+  local is_brief = limit.interval < 1 and not next(limit.queues) and not task.suspension
+  if can_start and is_brief then return true end
   return state.waiting * size < spare and limit.bytes < (can_start and 8 or 2) * spare
 end
 
@@ -29,16 +31,27 @@ local function next_position(state, task)
   return last
 end
 
+-- Updates a stored task with another copy of it, and returns its position.
+local function add_again(stored, task, body)
+  if task.has_waited and not stored.has_waited then
+    stored.has_waited = true
+    store(TASKS, task.id, stored)
+    call('HSET', BODIES, task.id, body)
+  end
+  if task.suspension then wake_task(task.id) end -- The other copy may have reached a later wait.
+  return stored.position
+end
+
 -- Adds an `Entry`, unless it is already stored. Returns its position, or 0 if the task must stay in the broker.
 local function add(task, body)
   local stored = load(TASKS, task.id, 'key')
-  if stored then return stored.digest == task.digest and stored.position or 0 end
+  if stored then return stored.digest == task.digest and add_again(stored, task, body) or 0 end
 
   local limit = load_limit(limit_name_of(task.key))
   if limit.is_unowned then apply_rule(limit_name_of(task.key), task.rule or NO_RULE) end
   local state = load_key(task.key)
   task.size = #body + TASK_BYTES
-  if not has_room(task.key, task.size) then
+  if not has_room(task) then
     limit.overflows_until = now + MAX_OVERFLOW_DELAY_S
     return 0
   end
@@ -53,10 +66,8 @@ local function add(task, body)
   task.label = nil
   task.rule = nil
   task.expires = task.expires_s and now + task.expires_s
-  watch(task)
-  store(TASKS, task.id, task)
+  place(task)
   call('HSET', BODIES, task.id, body)
-  update_list('ZADD', task)
   add_bytes(limit, task.size)
   on_stored(task.id, 1)
   return task.position

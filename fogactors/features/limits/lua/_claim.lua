@@ -1,6 +1,6 @@
 -- Functions that issue permits and release them. A permit is `<key>\n<holder> <turn> <digest> <task ID>`.
 
---- @include limits/_damage
+--- @include limits/_suspension
 --- @import fogactors.features.limits.store: BODIES, CLAIMS, DISMISSED, HOLDER_CHANNEL, READY, SILENCE_S
 --- @import fogactors.features.limits.store: SMOOTHING, TASKS
 
@@ -22,6 +22,7 @@ local function finish(permit)
   local task = task_of(permit)
   if not task then return end
   local _, limit = load_key(task.key)
+  end_suspension(task)
   update_list('ZREM', task)
   call('HDEL', TASKS, task.id)
   call('HDEL', BODIES, task.id)
@@ -48,8 +49,9 @@ local function return_turn(key, queue)
   end
 end
 
--- Releases a permit. If its task has not finished, the task returns to its position in its list.
-local function release(permit, has_started, has_failed, is_finished, keeps_deadline)
+-- Releases a permit, given a `Release`. If its task has not finished, the task returns to its position in its list.
+local function release(report)
+  local permit, has_started, has_failed = report.permit, report.has_started, report.has_failed
   if call('ZREM', CLAIMS, permit) == 0 then return end
   local key, turn = parse(permit)
   if key ~= '' then
@@ -62,21 +64,24 @@ local function release(permit, has_started, has_failed, is_finished, keeps_deadl
         usage.start = usage.start == turn and usage.turn or usage.start
       end
     end
-    if has_started and is_finished then
+    if has_started and report.is_finished then
       limit.run_s = (limit.run_s or now - turn) * (1 - SMOOTHING) + (now - turn) * SMOOTHING
     end
   end
 
-  local task = not is_finished and task_of(permit)
+  local task = not report.is_finished and task_of(permit)
   if not task then return end
+  end_suspension(task)
   if has_failed then task.failures = (task.failures or 0) + 1 end
   if has_failed or has_started then task.is_redelivered = true end
-  local was_dismissed = key == '' and not keeps_deadline
+  local was_dismissed = key == '' and not report.keeps_deadline
   if was_dismissed and (task.expires or math.huge) <= now then task.expires = nil end -- The worker did not expire it.
-  store(TASKS, task.id, task)
-  if task.is_replaced then return dismiss(task, now) end
-  update_list('ZADD', task)
-  watch(task)
+  if task.is_replaced then
+    store(TASKS, task.id, task)
+    return dismiss(task, now)
+  end
+  task.suspension = report.suspension
+  place(task)
   if key ~= '' and not has_started and not has_failed then return_turn(key, task.queue) end
 end
 
@@ -104,7 +109,7 @@ local function expire(permit)
       return call('ZADD', CLAIMS, string.format('%.17g', task.spared_until), permit)
     end
   end
-  release(permit, true, true)
+  release({permit = permit, has_started = true, has_failed = true})
 end
 
 local claims = {}
@@ -123,7 +128,7 @@ end
 
 -- Claims a waiting or replaced task regardless of its limit, so that it can be settled without running.
 local function take(task, request)
-  if task.is_replaced or update_list('ZREM', task) then issue(task, '', now, request) end
+  if task.is_replaced or end_suspension(task) or update_list('ZREM', task) then issue(task, '', now, request) end
 end
 
 -- Dismisses a task, if it is waiting. A worker that does not serve its queue leaves it to the others.
@@ -131,6 +136,7 @@ local function dismiss_now(id, request)
   local task = load(TASKS, id, 'key')
   if not task or task.is_replaced then return end
   if request.slots[task.queue] then return take(task, request) end
+  if end_suspension(task) then place(task) end
   task.expires = now
   store(TASKS, id, task)
   watch(task)

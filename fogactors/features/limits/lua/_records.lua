@@ -66,4 +66,5 @@ end
 local function store(hash, name, record)
   local text = encode(record)
   if text ~= texts[record] then call('HSET', hash, name, text) end
+  texts[record] = text
 end

@@ -49,9 +49,13 @@ local function add_count(counts, name, change)
   if counts[name] <= 0 then counts[name] = nil end
 end
 
+local function list_member(task, queue)
+  return list_prefix(task.key, queue) .. string.format('%d%016.0f ', task.level, task.position) .. task.id
+end
+
 -- Adds a task to its list with ZADD, or removes it with ZREM. Returns whether the list has changed.
 local function update_list(command, task)
-  local member = list_prefix(task.key, task.queue) .. string.format('%d%016.0f ', task.level, task.position) .. task.id
+  local member = list_member(task, task.queue)
   local change = command == 'ZADD' and call('ZADD', LISTS, 0, member) or -call('ZREM', LISTS, member)
   local state, limit = load_key(task.key)
   state.waiting = state.waiting + change

@@ -18,11 +18,13 @@ local function retire_if_unowned(name)
   end
 end
 
-local function count_waiting(name)
-  local waiting = 0
-  for _, count in pairs(load_limit(name).queues) do waiting = waiting + count end
-  return waiting
+local function sum(counts)
+  local total = 0
+  for _, count in pairs(counts or {}) do total = total + count end
+  return total
 end
+
+local function count_waiting(name) return sum(load_limit(name).queues) + sum(load_limit(name).suspended) end
 
 -- Forgets a page of the idle keys whose rate allows a start, and a reset that no backup precedes. Returns whether more
 -- keys remain.
@@ -63,12 +65,15 @@ end
 
 -- Detects the loss of some of the store keys, which would otherwise leave tasks waiting forever.
 local function check_counts(names)
-  local known = 0
-  for _, name in ipairs(names) do known = known + (guarded(name .. ' ', count_waiting, name) or 0) end
+  local known, suspended = 0, 0
+  for _, name in ipairs(names) do
+    known = known + (guarded(name .. ' ', count_waiting, name) or 0)
+    suspended = suspended + sum(limits[name].suspended)
+  end
   local tasks = call('HLEN', TASKS)
   known = known + call('ZCARD', CLAIMS)
   -- A task that was claimed without a turn needs no key state, so only the waiting tasks are compared with the states.
-  local lacks_states = call('ZCARD', LISTS) > 0 and call('HLEN', KEY_STATES) == 0
+  local lacks_states = call('ZCARD', LISTS) > suspended and call('HLEN', KEY_STATES) == 0
   if tasks ~= call('HLEN', BODIES) or tasks > known or lacks_states then corrupt(TASKS) end
 end
 
@@ -125,6 +130,7 @@ return run(function()
     guarded(name .. ' ', review_gate, name)
     local limit = limits[name]
     for queue in pairs(limit.queues) do queues[#queues + 1] = queue end
+    for queue in pairs(limit.suspended or {}) do queues[#queues + 1] = queue end
     has_tasks = has_tasks or limit.bytes > 0
     has_more = has_more or limit.cursor
   end

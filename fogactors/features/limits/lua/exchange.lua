@@ -14,14 +14,12 @@ local own_limits = request.service .. ' '
 local function settle(report)
   if report.pause then pause(report.permit, report.pause.scope, report.pause.delay_s) end
   if report.is_finished then finish(report.permit) end
-  if not report.is_kept then
-    release(report.permit, report.has_started, report.has_failed, report.is_finished, report.keeps_deadline)
-  end
+  if not report.is_kept then release(report) end
 end
 
 local function release_permits(last)
   if last.number > request.received then -- The reply with these permits was lost.
-    for permit in pairs(last.permits) do guarded(limit_prefix_of(permit) or own_limits, release, permit) end
+    for permit in pairs(last.permits) do guarded(limit_prefix_of(permit) or own_limits, release, {permit = permit}) end
   end
   for _, report in ipairs(request.releases) do guarded(limit_prefix_of(report.permit) or own_limits, settle, report) end
   if is_due[CLAIMS] then
@@ -45,7 +43,7 @@ local function add_unless_cancelled(task, body) return is_cancelled(task) and CA
 local function take_dismissed(id, queue)
   local task = load(TASKS, id, 'key')
   if task and task.queue == queue then
-    take(task, request)
+    if end_suspension(task) then place(task) else take(task, request) end
     schedule(task.key)
   end
 end

@@ -27,7 +27,7 @@ return run(function()
       limit.reset_at = nil
       call('UNLINK', STARTS .. name)
       count_idle(limit, -(limit.idle or 0))
-      has_tasks = has_tasks or next(limit.queues) ~= nil
+      has_tasks = has_tasks or next(limit.queues) ~= nil or limit.suspended ~= nil
     end
   end
   if not has_tasks then

@@ -13,7 +13,7 @@ local function renew(permit)
     if quota_due(quotas[1]) == math.huge or quota_due(quotas[2]) == math.huge then return true end
     for _, quota in ipairs(quotas) do quota.usage.running = (quota.usage.running or 0) + 1 end
     local task = task_of(permit)
-    if task then update_list('ZREM', task) end
+    if task and not end_suspension(task) then update_list('ZREM', task) end
   end
   call('ZADD', CLAIMS, now + lease_s, permit)
 end

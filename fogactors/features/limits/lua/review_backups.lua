@@ -13,6 +13,12 @@ local function was_reset(task, backup_id)
   return reset_at ~= nil and tonumber(string.match(backup_id, ' (%d+) ')) <= reset_at * 1e6 + 1
 end
 
+-- Returns whether a record is that of a task. A limited task has a second backup from its first suspension.
+local function is_current(record, task)
+  if task.has_waited and not string.find(record, '"has_waited":', 1, true) then return false end
+  return string.find(record, task.digest, 1, true)
+end
+
 return run(function()
   local ids, is_known, findings = {}, {}, {}
   for i, task in ipairs(entries) do ids[i] = task.id end
@@ -21,7 +27,7 @@ return run(function()
   for i, task in ipairs(entries) do
     local backup_id = backup_ids[i]
     if is_known[backup_id] == nil then is_known[backup_id] = call('ZSCORE', BACKUPS, backup_id) ~= false end
-    if records[i] and string.find(records[i], task.digest, 1, true) then
+    if records[i] and is_current(records[i], task) then
       findings[i] = 'unfinished'
     elseif is_known[backup_id] and guarded(limit_prefix_of(task.key), was_reset, task, backup_id) == false then
       findings[i] = 'finished'
@@ -29,6 +35,7 @@ return run(function()
       findings[i] = 'lost'
     else
       task.is_redelivered = true
+      task.suspension = nil
       findings[i] = (guarded(limit_prefix_of(task.key), add, task, bodies[i]) or 0) > 0 and 'restored' or 'lost'
     end
   end

@@ -32,7 +32,7 @@ if not keep then
   stored = body
   redis.call('SET', result_key, stored, 'PX', ttl_ms)
   retain(task_id, keys_of(result_key, attempt_key), #stored, ttl_ms)
-  hooks.actors_on_recorded(task_id)
+  wake_holders(task_id)
   announce(notification)
 end
 hooks.flow_on_recorded(result_key, stored)

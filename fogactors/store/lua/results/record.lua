@@ -62,6 +62,6 @@ if not is_provisional then retain(task_id, keys_of(result_key, attempt_key), #bo
 hooks.flow_on_recorded(result_key, body)
 hooks.unique_on_recorded(task_id, body)
 hooks.payloads_on_recorded(task_id, body)
-hooks.actors_on_recorded(task_id)
+wake_holders(task_id)
 announce(notification)
 return 1

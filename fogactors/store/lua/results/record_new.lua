@@ -30,7 +30,7 @@ for i = 1, count do
     if marks[i] then finish_claim(claim_keys[i], marks[i]) end
     if has_holds and redis.call('EXISTS', holds[i]) == 1 then
       retain(id_of(i), {result_keys[i]}, #body, ttl_ms)
-      hooks.actors_on_recorded(id_of(i))
+      wake_holders(id_of(i))
     else
       keys[#keys + 1], bytes = result_keys[i], bytes + #body
     end

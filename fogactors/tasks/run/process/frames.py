@@ -170,6 +170,14 @@ class PutStep(Struct, frozen=True, array_like=True, tag="put step"):
     value: str
 
 
+class StartWait(Struct, frozen=True, array_like=True, tag="start wait"):
+    """The operation that stores the record of a wait. See `StepClient.start_wait`."""
+
+    task_id: str
+    name: str
+    value: str
+
+
 class RelayedCall(Struct, frozen=True, array_like=True):
     """A task to submit, represented by the arguments to pass to `Submitter.submit_raw`.
 
@@ -216,6 +224,20 @@ class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
     timeout_s: float
 
 
+class PeekResult(Struct, frozen=True, array_like=True, tag="peek"):
+    """The operation that returns a task's result, or `None` if the task has not finished."""
+
+    task_id: str
+
+
+class SendSignal(Struct, frozen=True, array_like=True, tag="signal"):
+    """The operation that sends a signal. `value` is JSON."""
+
+    task_id: str
+    name: str
+    value: bytes
+
+
 class FetchPayloads(Struct, frozen=True, array_like=True, tag="fetch"):
     """The operation that downloads the payloads in `references`, and keeps them cached until the task finishes."""
 
@@ -252,6 +274,8 @@ ServiceOperation = (
     | SendMessage
     | ReadActor
     | WaitForTask
+    | PeekResult
+    | SendSignal
     | FetchPayloads
     | UploadPayloads
     | ReserveRow
@@ -259,7 +283,8 @@ ServiceOperation = (
     | ReadFlowResults
 )
 """The operations on a service. Edge sites relay only `operations.Operation`, and perform the others locally."""
-Operation = GetStep | PutStep | ServiceOperation
+StepOperation = GetStep | PutStep | StartWait
+Operation = StepOperation | ServiceOperation
 
 
 class Request(Struct, frozen=True, array_like=True, tag="request"):

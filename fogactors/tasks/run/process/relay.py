@@ -14,10 +14,11 @@ from fogactors.tasks.run.process.frames import (
     GetStep,
     Operation,
     Progress,
-    PutStep,
     RelayedError,
     Request,
     Response,
+    StartWait,
+    StepOperation,
     SubmitTasks,
 )
 from fogactors.util.tracing import correlated, traced
@@ -31,7 +32,11 @@ class StepClient(Protocol):
 
     async def put(self, task_id: str, name: str, value: str) -> str: ...
 
-    def from_thread[T](self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T: ...
+    async def start_wait(self, task_id: str, name: str, value: str) -> tuple[str, float]:
+        """Store the JSON of a wait unless it has started. Return the stored JSON, and the seconds since its start."""
+        ...
+
+    def from_thread[T](self, method: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T: ...
 
 
 current_steps: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
@@ -70,7 +75,7 @@ class RequestRelay:
             return Response(request.number, error=RelayedError.of(error))
 
     async def _perform(self, operation: Operation, service: str) -> bytes:
-        if isinstance(operation, GetStep | PutStep):
+        if isinstance(operation, StepOperation):
             return to_json(await self._perform_step(operation))
         result = await self._find_service(service).perform(operation)
         if isinstance(operation, FetchPayloads):  # The pins stay in this process.
@@ -81,13 +86,15 @@ class RequestRelay:
             self._kept.append(result)
         return value
 
-    async def _perform_step(self, operation: GetStep | PutStep) -> str | None:
+    async def _perform_step(self, operation: StepOperation) -> object:
         if self._steps is None or operation.task_id != self._about.id:
             raise TaskDefinitionError(
                 f"step {operation.name!r}: the task that this step belongs to is no longer running on a worker"
             )
         if isinstance(operation, GetStep):
             return await self._steps.get(operation.task_id, operation.name)
+        if isinstance(operation, StartWait):
+            return await self._steps.start_wait(operation.task_id, operation.name, operation.value)
         return await self._steps.put(operation.task_id, operation.name, operation.value)
 
     def _find_service(self, name: str) -> RelayTarget:

@@ -1,0 +1,36 @@
+"""Cancel the work that a cancelled task was waiting for."""
+
+import asyncio
+from contextlib import suppress
+from typing import cast
+
+from msgspec import json
+
+from fogactors.errors import BusUnavailable, StoreError, TaskResultError
+from fogactors.features.steps.store import WAIT, StepStore, Wait
+from fogactors.tasks.define.handle import TaskClient
+from fogactors.tasks.define.registry import services
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext
+
+
+async def cancel_children(executor: ExecutorContext, held: HeldTask, *, is_certain: bool) -> None:
+    """Cancel the tasks and flows that a task has started with `run`.
+
+    Raises:
+        BusError: The cancellation must be repeated. During a store outage, only if the task `is_certain` to have steps.
+    """
+
+    async def cancel(child: str) -> None:
+        find_service = held.definition.find_service
+        service = find_service() if find_service else services.get(executor.config.scope)
+        with suppress(TaskResultError):  # The flow was never stored.
+            await cast("TaskClient", service).cancel(child)
+
+    try:
+        fields = await StepStore(executor.store).outline(held.task.id)
+        children = {json.decode(value, type=Wait).child for name, value in fields.items() if name.startswith(WAIT)}
+        await asyncio.gather(*map(cancel, sorted(children - {""})))
+    except StoreError as error:
+        if is_certain:
+            raise BusUnavailable(f"the work of task {held.task.id} cannot be cancelled: {error}") from error
