@@ -448,7 +448,7 @@ LIMITS = {
         ),
         Limit(
             "Name of a saved step",
-            characters(source("features.steps.step:NAME_LIMIT")),
+            characters(source("features.steps.store:NAME_LIMIT")),
             "`TaskDefinitionError` is raised.",
         ),
         Limit(

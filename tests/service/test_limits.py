@@ -178,12 +178,12 @@ class TestCancel:
             assert await states(flow, other) == ["cancelled", "succeeded"]
             assert started["acme"] == 1
 
-    async def test_flow_of_a_delayed_member_does_not_continue(self):
+    async def test_flow_of_a_delayed_member_is_cancelled(self):
         async with shop.testing(skip_delays=False):
             flow = await chain(sync.options(delay_s=60).call("acme"), sync).submit()
             await anyio.sleep(10)
             await shop.limits.cancel(tenant="acme")
-            assert await states(flow) != ["succeeded"]
+            assert await states(flow) == ["cancelled"]
             assert not started
 
     @pytest.mark.parametrize(

@@ -541,11 +541,11 @@ async def test_full_store_updates_schedules_but_rejects_new_ones(store, keyspace
 
 async def test_task_is_rejected_before_its_first_step_but_not_after(store):
     async def run_step(number: int) -> None:
-        await StepStore(store).get(f"a-{number}", "first")
+        await StepStore(store).load(f"a-{number}")
         await StepStore(store).put(f"a-{number}", "first", LARGE.decode(), DAY)
 
     await fill(run_step)
-    assert await StepStore(store).get("a-0", "second") is None
+    assert "first" in await StepStore(store).load("a-0")
     assert await StepStore(store).put("a-0", "second", "1", DAY) == "1"
 
 

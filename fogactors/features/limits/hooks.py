@@ -7,13 +7,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fogactors.errors import MessageTooLarge, PayloadLost, StoreError, TaskArgumentError
+from fogactors.errors import BusError, MessageTooLarge, PayloadLost, StoreError, TaskArgumentError, TaskResultError
 from fogactors.features.limits.announcer import Announcer, rule_of
 from fogactors.features.limits.backups import Backups, SavedTask
 from fogactors.features.limits.claims import Claim, Claimer
 from fogactors.features.limits.entries import entry_of, position_of
 from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, Entry, LimitStore
 from fogactors.features.limits.suspensions import SuspensionHooks
+from fogactors.features.steps.children import service_of
 from fogactors.payloads.references import has_references
 from fogactors.store.breaker import within
 from fogactors.tasks.define.limit import Limit
@@ -39,7 +40,7 @@ from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.run.process.forked import PermitDeadline, current_deadline
 from fogactors.wire.calls import is_json
 from fogactors.wire.exceptions import error_info
-from fogactors.wire.ids import FLOW
+from fogactors.wire.ids import FLOW, node_of
 from fogactors.wire.messages import TaskMessage
 
 STOP_AFTER: Final = 0.8
@@ -131,11 +132,24 @@ class LimitHooks(ExecutorHooks):
         if result == "added":
             return Moved()
         if result == "cancelled":
-            return Cancelled()
+            return await self._cancel_with_flow(held)
         if result == "full":  # The first delays are short, because an earlier copy may be about to leave the list.
             delay_s = min(OVERFLOW_BACKOFF * waited_s(task, self._config.now()), (task.hops + 1) ** 3)
             return Postponed(min(max(delay_s, MIN_STEP_S), MAX_OVERFLOW_DELAY_S))
         return Postponed(backoff_for_hops(task.hops))  # Another worker may be able to reach the store.
+
+    async def _cancel_with_flow(self, held: HeldTask) -> Outcome:
+        """Return the outcome of a task whose key was cancelled. Cancel its flow first, which would otherwise fail."""
+        node = node_of(held.task.id)
+        if node is None:
+            return Cancelled()
+        try:
+            await service_of(self._executor, held).cancel(node[0])
+        except (BusError, StoreError) as error:
+            return NotRun(f"its flow cannot be cancelled: {error}")
+        except TaskResultError:  # The flow has expired.
+            pass
+        return Cancelled(with_flow=True)
 
     async def _entry(self, held: HeldTask, limit: Limit) -> Entry:
         task = held.task

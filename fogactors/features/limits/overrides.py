@@ -16,6 +16,8 @@ from fogactors.tasks.define.limit import label_of, parse_count, parse_rate
 from fogactors.wire.calls import BAD_VALUE, fingerprint
 
 MAX_WEIGHT: Final = 1000
+MAX_KEY_TEXT: Final = 200
+"""The number of characters of a key that an override keeps, so that an operator can pass the key back."""
 PAGE: Final = 1000
 """The number of waiting tasks that one request examines."""
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,38}")
@@ -99,7 +101,7 @@ class OverrideStore(FeatureStore):
         if weight is not None and weight > MAX_WEIGHT:
             raise ValueError(f"weight must be at most {MAX_WEIGHT}, not {weight}")
 
-        label = "" if key is None else label_of(key)
+        label = "" if key is None else label_of(key, MAX_KEY_TEXT)
         stored = await self._change(service, limit, key, changes | {"label": label})
         if stored == b"full":
             raise StoreFull(f"the store has {MAX_OVERRIDES:,} overrides, which is the maximum; remove some first")

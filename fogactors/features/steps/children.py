@@ -14,6 +14,12 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
 
 
+def service_of(executor: ExecutorContext, held: HeldTask) -> TaskClient:
+    """Return the service of a task, even if this worker does not know the task's name."""
+    find_service = held.definition.find_service
+    return cast("TaskClient", find_service() if find_service else services.get(executor.config.scope))
+
+
 async def cancel_children(executor: ExecutorContext, held: HeldTask, *, is_certain: bool) -> None:
     """Cancel the tasks and flows that a task has started with `run`.
 
@@ -22,10 +28,8 @@ async def cancel_children(executor: ExecutorContext, held: HeldTask, *, is_certa
     """
 
     async def cancel(child: str) -> None:
-        find_service = held.definition.find_service
-        service = find_service() if find_service else services.get(executor.config.scope)
         with suppress(TaskResultError):  # The flow was never stored.
-            await cast("TaskClient", service).cancel(child)
+            await service_of(executor, held).cancel(child)
 
     try:
         fields = await StepStore(executor.store).outline(held.task.id)

@@ -147,11 +147,11 @@ class Limit(Struct, frozen=True):
         return LimitKey(fingerprint(value), f"{self.per}={label_of(value)}")
 
 
-def label_of(value: object) -> str:
+def label_of(value: object, length: int = MAX_LABEL) -> str:
     """Return the text that reports show for a key."""
     # The fields of a structured value may include some that `[console] hide` applies to.
     text = str(value) if isinstance(value, str | int | UUID | Enum) else f"#{fingerprint(value)[:8]}"
-    return "".join(filter(str.isprintable, text[:MAX_LABEL]))
+    return "".join(filter(str.isprintable, text[:length]))
 
 
 def _seconds(option: str, value: Duration) -> float:

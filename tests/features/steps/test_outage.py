@@ -112,12 +112,12 @@ async def test_backlog_stays_in_the_broker_during_an_outage():
 async def test_retry_rate_does_not_grow_with_the_number_of_waiting_steps(monkeypatch):
     reads = []
 
-    async def get(_store, task_id, _name):
+    async def load(_store, task_id):
         reads.append(task_id)
         raise StoreUnavailable("down")
 
     count = 5 * hooks.CONCURRENT_RETRIES
-    monkeypatch.setattr(StepStore, "get", get)
+    monkeypatch.setattr(StepStore, "load", load)
     async with shop.testing(serve=("light",)):
         handles = await shop.submit_many(in_memory.call() for _ in range(count))
         await eventually(lambda: len(set(reads)) == count, "the first reads")

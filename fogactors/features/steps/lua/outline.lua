@@ -1,4 +1,4 @@
--- Returns the name of each of a task's steps, followed by its value if it is a `Wait`, and otherwise by an empty string.
+-- Returns the name of each of a task's steps, followed by its value if it is a `Wait`, or else by an empty string.
 
 --- @import fogactors.features.steps.store: WAIT
 --- @keys steps
