@@ -61,6 +61,7 @@ STRUCTS = {
     "limit_schedule_due": "features.limits.store:ScheduleDue",
     "limit_override": "features.limits.overrides:_Stored",
     "wait": "features.steps.store:Wait",
+    "limit_declaration": "features.limits.manage:_State",
     "limit_state": "features.limits.backlogs:LimitState",
     "results_ready": "store.results:ResultsReady",
     "schedule": "features.schedules.store:Schedule",

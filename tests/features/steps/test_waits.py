@@ -312,7 +312,7 @@ async def test_cancelling_a_suspended_task_cancels_what_it_runs():
 async def test_task_whose_steps_are_lost_becomes_a_replayable_dead_letter():
     shop = Shop()
     async with shop.testing() as fog:
-        handle = await shop.until_approval()
+        await shop.until_approval()
         fog.store.delete("*")
         await eventually(lambda: fog.dead_letters, "a dead letter", 300)
         assert fog.dead_letters[0].error.type == "StepsLost"
