@@ -45,7 +45,7 @@ lazy from fogactors.features.actors.references import ActorRef, BlockingActorRef
 lazy from fogactors.features.actors.store import KeyPage
 lazy from fogactors.features.flows.define import Flow, chain, gather
 lazy from fogactors.features.flows.handle import FlowHandle
-lazy from fogactors.features.flows.results import FlowFailure, Outcome, Results
+lazy from fogactors.features.flows.results import FlowFailure, FlowOutcome, Outcome, Results
 lazy from fogactors.features.history.search import TaskSummary
 lazy from fogactors.features.limits.overrides import Override as LimitOverride
 lazy from fogactors.features.messaging.event import Event
@@ -135,6 +135,7 @@ __all__ = [
     "Flow",
     "FlowFailure",
     "FlowHandle",
+    "FlowOutcome",
     "Outcome",
     "Results",
     "chain",

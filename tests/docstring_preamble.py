@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory  # noqa: F401 - used by examples
 from types import SimpleNamespace
 
-from fogactors import Event, File, FlowFailure, Results, Service, SupervisorSpec
+from fogactors import Event, File, FlowFailure, FlowOutcome, Results, Service, SupervisorSpec
 from fogactors.testing import Script
 
 shop = Service("shop")
@@ -103,6 +103,10 @@ async def archive(image: str) -> None:
 
 @shop.task
 async def alert(failure: FlowFailure) -> None: ...
+
+
+@shop.task
+async def clean_up(outcome: FlowOutcome) -> None: ...
 
 
 @shop.task

@@ -182,6 +182,14 @@ async def test_flow_submitted_offline_runs_at_the_center(tmp_path):
         assert await handle.result(TIMEOUT_S) == [1, 2]
 
 
+async def test_finish_handler_of_a_sites_flow_runs_at_the_center(tmp_path):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+        handle = await chain(net.echo.call(1)).on_finish(net.echo).submit()
+        await eventually(
+            lambda: net.center.clients.store.result(f"{handle.id.removesuffix('.flow')}@north.flow.finish1.0")
+        )
+
+
 async def test_flow_that_exceeds_the_size_of_a_message_is_forwarded(tmp_path):
     async with Network.open(tmp_path) as net, net.worker(), net.running_site():
         texts = [f"{number} " * 100_000 for number in range(8)]

@@ -37,6 +37,7 @@ STRUCTS = {
     "tree": "core.system:ActorNode",
     "task_failure": "features.actors.outcomes:TaskFailure",
     "flow_failure": "features.flows.results:FlowFailure",
+    "flow_outcome": "features.flows.results:FlowOutcome",
     "celery_message": "contrib.celery.message:CeleryMessage",
     "celery_entry": "contrib.celery.beat:EncodedEntry",
     "celery_worker": "contrib.celery.inspection:WorkerSummary",

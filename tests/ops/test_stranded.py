@@ -1,11 +1,12 @@
 """Comparing a release with the pending work, as `fogactors check --live` does."""
 
 from contextlib import asynccontextmanager
+from typing import Any
 
 import anyio
 import pytest
 
-from fogactors import Durable, FlowFailure, Service, chain
+from fogactors import Durable, Service, chain
 from fogactors.errors import StoreRejected
 from fogactors.features.limits.store import LimitStore
 from fogactors.ops import pending
@@ -30,7 +31,7 @@ async def with_required(cents: int, currency: str, receipt: bytes = b"", note: s
 async def retyped(cents: str) -> None: ...
 
 
-async def refund(failure: FlowFailure) -> None: ...
+async def refund(failure: Any) -> None: ...
 
 
 def release(function=original, name="charge", **options):
@@ -79,11 +80,12 @@ async def test_removed_task_is_reported_wherever_it_waits():
         assert counts(await compare(release(name="bill", aliases=["charge"])[0])) == {}
 
 
-async def test_error_handler_of_a_flow_is_checked():
+@pytest.mark.parametrize("method", ["on_error", "on_finish"])
+async def test_handler_of_a_flow_is_checked(method):
     shop, charge = release()
     handler = shop.task(name="refund")(refund)
     async with running(shop) as compare:
-        await chain(charge.call(1)).on_error(handler).submit()
+        await getattr(chain(charge.call(1)), method)(handler).submit()
         assert counts(await compare(shop)) == {}
         assert counts(await compare(release()[0])) == {("refund", "unknown_task"): {"in a flow": 1}}
 

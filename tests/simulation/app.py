@@ -16,6 +16,7 @@ from fogactors import (
     Event,
     File,
     FlowFailure,
+    FlowOutcome,
     FogError,
     PermanentError,
     Retry,
@@ -311,6 +312,10 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     @task()
     async def alert(failure: FlowFailure, job: str, ctx: Context = Context()) -> None:
         await sleep("alert", job, 0, ctx)
+
+    @task()
+    async def clean_up(outcome: FlowOutcome, job: str, ctx: Context = Context()) -> None:
+        await sleep(f"clean up {outcome.state}", job, 0, ctx)
 
     @task()
     async def tick(ctx: Context = Context()) -> None:

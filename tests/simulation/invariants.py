@@ -52,6 +52,7 @@ class Guarantee(StrEnum):
     UNIQUE = 'With `unique="args"`, submissions with equal arguments create only one task'
     FLOW_STEP = "The `into` task of a gather is submitted only once."
     ERROR_HANDLER = "An error handler is submitted once for each failure of its part"
+    FINISH_HANDLER = "A finish handler is submitted once for each outcome of its flow"
     RESUME = "Resuming a failed flow runs its failed and cancelled steps, and does not repeat steps"
     SCHEDULE = "Exactly one task is created for each scheduled time"
     CANCEL_QUEUED = "Cancelling a queued task takes effect within 5 seconds, and no worker starts the task afterward."

@@ -706,13 +706,13 @@ class Flow(PlainTask):
         self.require(self.value == self.expected, Guarantee.FINISHES, f"{self.outcome}, not {self.expected}")
 
     def check_runs(self) -> None:
-        for name in sorted({run.name for run in self.runs()} - {"alert"}):
+        for name in sorted({run.name for run in self.runs()} - {"alert", "clean up failed"}):
             ids = {run.task_id for run in self.runs(name)}
             self.require(len(ids) == 1, Guarantee.FLOW_STEP, f"step {name} has the tasks {sorted(ids)}")
 
 
 class ResumedFlow(Flow):
-    """A flow with an error handler, whose second step fails for a few seconds."""
+    """A flow with handlers, whose second step fails for a few seconds."""
 
     expected = "ab"
     failed_at: float | None = None
@@ -720,7 +720,8 @@ class ResumedFlow(Flow):
     async def run(self) -> None:
         until, app = self.now + 4, self.app
         steps = chain(self.first("a"), app.broken.partial(job=self.job, until=until), self.then("b"))
-        await self.confirm(steps.on_error(app.alert.partial(job=self.job)).submit())
+        clean_up = app.clean_up.partial(job=self.job)
+        await self.confirm(steps.on_error(app.alert.partial(job=self.job)).on_finish(clean_up).submit())
         await self.wait()
         if self.outcome == "failed PlannedFailure":
             self.failed_at, self.result = self.now, None
@@ -739,6 +740,9 @@ class ResumedFlow(Flow):
         if self.failed_at is not None and not self.has_lost_step:
             handlers = {run.task_id for run in self.runs("alert")}
             self.require(len(handlers) == 1, Guarantee.ERROR_HANDLER, f"the handlers were {sorted(handlers)}")
+            for state in ("failed", "succeeded"):
+                handlers = {run.task_id for run in self.runs(f"clean up {state}")}
+                self.require(len(handlers) == 1, Guarantee.FINISH_HANDLER, f"{state}: they were {sorted(handlers)}")
             for run in self.runs("a"):
                 is_repeated = run.started > self.failed_at + 1 and could_use(self.history, run, "store")
                 self.require(not is_repeated, Guarantee.RESUME, f"{run} started after the flow had failed")

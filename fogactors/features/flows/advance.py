@@ -36,7 +36,7 @@ from fogactors.features.flows.model import (
     Resumption,
     WindowTurn,
 )
-from fogactors.features.flows.results import FlowFailure, error_of
+from fogactors.features.flows.results import FlowFailure, FlowOutcome, error_of
 from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
@@ -127,7 +127,9 @@ class Advancer:
                 taken = None
                 turn = None
                 if work.is_finished:
-                    await self._finish(flow_id, work)
+                    has_handlers = await self._finish(flow_id, work)
+                    if has_handlers:
+                        continue
                 elif work.handlers:
                     await self._publish_handlers(flow_id, work.handlers)
                 elif work.steps:
@@ -243,7 +245,7 @@ class Advancer:
                 await self._publish(task)
             except MessageTooLarge as error:  # This error is permanent, and must not keep the flow from finishing.
                 done.append(name)
-                errors.append(MessageTooLarge(f"error handler {task.name} will not run: {error}"))
+                errors.append(MessageTooLarge(f"handler {task.name} will not run: {error}"))
             except BusError as error:
                 errors.append(error)
             else:
@@ -275,11 +277,11 @@ class Advancer:
         if self.history is not None:
             self.history.add(task, queue, "queued", task.created)
 
-    async def _finish(self, flow_id: str, work: FlowWork) -> None:
-        """Record the result of a finished flow, and close the flow."""
+    async def _finish(self, flow_id: str, work: FlowWork) -> bool:
+        """Record the result of a finished flow, and close it. Return true if it must publish handlers first."""
         state = work.state
         if state is None or state.end is None:
-            return
+            return False
         result = _result_of(state, state.end, work.last_results, self.now())
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
@@ -287,7 +289,8 @@ class Advancer:
             # Record the value only under the last step. The console redacts values by task name, so a copy recorded
             # under the flow would not be redacted.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
-        await self.flows.close(flow_id, result.result_ttl or self.result_ttl_s, state.generation, self.failed_ttl_s)
+        ttl_s = result.result_ttl or self.result_ttl_s
+        return await self.flows.close(flow_id, ttl_s, state.generation, self.failed_ttl_s)
 
 
 def as_task(head: FlowHead, generation: int = 0) -> TaskMessage:
@@ -336,17 +339,26 @@ def _result_of(state: FlowState, end: int, page: ResultPage | None, now: datetim
 
 
 def _handler_of(flow_id: str, run: HandlerRun, now: datetime, clock_offset: float | None) -> TaskMessage:
-    """Return the task message for a run of an error handler.
+    """Return the task message for a run of a handler.
 
     The handler is an ordinary task with a separate ID, so it runs even though the flow has finished.
     """
     task = _task_of(ReadyStep(START, run.task, run.is_repeat), now, clock_offset)
     task.not_before = task.not_before or now  # As after a gather, only one of several duplicates can start.
     if task.parameter is not None:
-        failure = _flow_failure(flow_id, run)
+        argument = _flow_outcome(flow_id, run) if run.is_finish else _flow_failure(flow_id, run)
         args = from_json(task.args, dict[str, Raw])
-        task.args = Raw(to_json(args | {task.parameter: failure}))
-    return replace(task, id=f"{flow_id}.error{run.name}", after=None, parameter=None, is_optional=False)
+        task.args = Raw(to_json(args | {task.parameter: argument}))
+    kind = "finish" if run.is_finish else "error"
+    return replace(task, id=f"{flow_id}.{kind}{run.name}", after=None, parameter=None, is_optional=False)
+
+
+def _flow_outcome(flow_id: str, run: HandlerRun) -> FlowOutcome:
+    """Return the argument for a run of a finish handler."""
+    result = decode(run.failure, TaskResult)
+    if result.state in ("succeeded", "cancelled"):
+        return FlowOutcome(flow_id=flow_id, state=result.state)
+    return FlowOutcome(flow_id=flow_id, state="failed", error=error_of(result))
 
 
 def _flow_failure(flow_id: str, run: HandlerRun) -> FlowFailure:

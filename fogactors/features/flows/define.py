@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, cast, overload, ru
 from fogactors.errors import FlowDefinitionError
 from fogactors.features.flows.handle import FlowClient, FlowHandle, empty_flow_id
 from fogactors.features.flows.model import END, START, FlowNode
-from fogactors.features.flows.results import FlowFailure, Outcome, paged_type
+from fogactors.features.flows.results import FlowFailure, FlowOutcome, Outcome, paged_type
 from fogactors.features.flows.typecheck import fits, type_name
 from fogactors.tasks.define.context import step_decoder
 from fogactors.tasks.define.task import PartialCall, TaskCall, TaskDef, Work, call_advice
@@ -79,12 +79,30 @@ class Flow[R](Work[R]):
         Raises:
             FlowDefinitionError: The handler is not a task, a call or a partial call.
         """
-        checked = _checked(handler)
-        if isinstance(checked, Flow):
-            raise FlowDefinitionError(
-                f"an error handler must be a single task, not {checked.name}; use a task that submits that flow"
-            )
-        return _Guarded(self, checked)
+        return _Guarded(self, handler)
+
+    def on_finish(self, handler: TaskDef[..., Any] | TaskCall[Any] | PartialCall[Any]) -> Flow[R]:
+        """Return a flow that submits a handler when this flow succeeds, fails or is cancelled.
+
+        The new flow must be submitted as a whole. It cannot be a part of another flow, or be returned by a task::
+
+            flow = chain(fetch.call(url), upload).on_finish(clean_up)
+
+        The handler is submitted once, when the flow's outcome is stored, and once more for each outcome after the flow
+        was resumed. It does not change the outcome, and does not wait for steps that are still running. It inherits the
+        flow's headers and trace, and is retried and dead-lettered like any task.
+
+        Args:
+            handler: A task, a `task.partial(...)` or a `task.call(...)`. For a task or a partial call, the first
+                unbound parameter receives a `FlowOutcome`.
+
+        Returns:
+            A flow with the same steps and the same result.
+
+        Raises:
+            FlowDefinitionError: The handler is not a task, a call or a partial call.
+        """
+        return _Guarded(self, handler, is_for_any_outcome=True)
 
     def _restore_stored(self, stored: bytes) -> FlowHandle[R]:
         service = _service_of(self.first) if self.first else None
@@ -181,13 +199,21 @@ class _Gather[R](Flow[R]):
 
 
 class _Guarded[R](Flow[R]):
-    """A flow with an error handler."""
+    """A flow with an `on_error` or `on_finish` handler."""
 
-    def __init__(self, flow: Flow[R], handler: TaskCall[Any] | PartialCall[Any]) -> None:
+    def __init__(self, flow: Flow[R], handler: object, *, is_for_any_outcome: bool = False) -> None:
+        checked = _checked(handler)
+        if isinstance(checked, Flow):
+            raise FlowDefinitionError(
+                f"a handler must be a single task, not {checked.name}; use a task that submits that flow"
+            )
         self.first = flow.first
+        if self.first is None and is_for_any_outcome:  # The handler must run even if the flow has no steps.
+            self.first = checked.task
         self.name = flow.name
         self.flow = flow
-        self.handler = handler
+        self.handler = checked
+        self.is_for_any_outcome = is_for_any_outcome
 
 
 class Outlined(Flow[Any]):
@@ -386,6 +412,7 @@ class Plan:
         self._steps = itertools.count(1)
         self._gathers = itertools.count(-1, -1)
         self._enclosing: list[Flow[Any]] = []
+        self._finish_handler = 0
 
     @property
     def returns(self) -> Any:
@@ -415,6 +442,8 @@ class Plan:
         self._enclosing.append(step)
         if isinstance(step, _Gather):
             output = yield from self._gather(step, before, exits)
+        elif step.is_for_any_outcome:
+            output = yield from self._finish(step, before, exits)
         else:
             output = yield from self._guard(step, before, exits)
         self._enclosing.pop()
@@ -447,6 +476,19 @@ class Plan:
         )
         yield self._plan_step(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
         return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
+
+    def _finish(self, flow: _Guarded[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        name = flow.handler.task.name
+        if before.node != START or exits.slot != END:
+            raise FlowDefinitionError(
+                f"on_finish({name}) is set on a part of a flow; "
+                "set it on the outermost flow, or start that part from a task with ctx.run"
+            )
+        number = next(self._gathers)
+        node = FlowNode(number=number, handler=self._finish_handler, name=name, handles="part", is_finish=True)
+        self._finish_handler = number
+        yield self._plan_step(node, flow.handler, _Output(node.number, {FlowOutcome: "on_finish"}))
+        return (yield from self._part(flow.flow, before, exits))
 
     def _gather(self, flow: _Gather[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
         number = next(self._gathers)

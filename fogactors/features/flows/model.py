@@ -73,7 +73,7 @@ class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A node in a flow: a step (one task), a gather (a group of results to collect) or an error handler.
+    """A node in a flow: a step (one task), a gather (a group of results to collect) or a handler.
 
     Attributes:
         slot: The slot that the node fills when it succeeds, as `<gather>:<position>`. Empty if it fills no slot.
@@ -87,7 +87,8 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         task: The JSON of the `TaskMessage` of a step or a handler.
         members: The number of slots in a gather.
         returns_errors: Whether a gather returns the failures of its members as values.
-        handles: Whether a handler covers a part of the flow or the whole flow. Empty for other nodes.
+        handles: Whether a handler covers the errors of a part of the flow or of the whole flow. Empty for other nodes.
+        is_finish: Whether the node is a finish handler. It counts as that of a part, but no step refers to it.
     """
 
     number: int
@@ -103,6 +104,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     members: int = 0
     returns_errors: bool = False
     handles: Literal["", "part", "flow"] = ""
+    is_finish: bool = False
 
 
 class ReadyStep(Struct, frozen=True):
@@ -129,19 +131,21 @@ class WindowTurn(Struct, frozen=True):
 
 
 class HandlerRun(Struct, frozen=True):
-    """A run of an error handler that is ready to be published.
+    """A run of a handler that is ready to be published.
 
     Attributes:
         name: A name that is unique within the flow.
         task: The JSON of the handler's `TaskMessage`.
         failure: The JSON of the failed `TaskResult`. It is empty if the flow's submitter has stopped.
         is_repeat: Whether `take` has returned the run before.
+        is_finish: Whether this is a finish handler. Its `failure` is the flow's result, without the value.
     """
 
     name: str
     task: Raw
     failure: bytes
     is_repeat: bool
+    is_finish: bool = False
 
 
 class Reservation(Struct, frozen=True):

@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypedDict, get_args, get_origin
+from typing import Any, Final, Literal, TypedDict, get_args, get_origin
 
 from msgspec import Raw, Struct, convert
 
@@ -78,6 +78,20 @@ class FlowFailure(Struct, frozen=True, kw_only=True):
     name: str = ""
     state: TaskState = "failed"
     error: ErrorInfo
+
+
+class FlowOutcome(Struct, frozen=True, kw_only=True):
+    """The description of a finished flow that a finish handler receives. See `Flow.on_finish`.
+
+    Attributes:
+        flow_id: The ID of the flow. To read its value, pass the ID to `Service.flow`.
+        state: `succeeded`, `failed` or `cancelled`.
+        error: The `type`, `message` and `traceback` of the failure, or `None` unless the flow has failed.
+    """
+
+    flow_id: str
+    state: Literal["succeeded", "failed", "cancelled"]
+    error: ErrorInfo | None = None
 
 
 class Results[T](Struct, frozen=True):

@@ -145,6 +145,11 @@ class Replacer:
         placements: set[str] = set()
         for encoded in returned.nodes:
             node = decode(encoded, FlowNode)
+            if node.is_finish:
+                raise FlowDefinitionError(
+                    f"step {head.name} returned a flow with on_finish({node.name}); "
+                    "set it on the outermost flow, or start the returned flow with ctx.run"
+                )
             if node.name:
                 task = self.components.route(decode(bytes(node.task), TaskMessage))
                 placements.add(task.tier)

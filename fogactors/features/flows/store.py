@@ -38,7 +38,7 @@ finishes the step. If another run of the step starts staging or records a result
 
 **Error handlers.** Each step refers to its innermost handler, and each handler refers to the handler that encloses it.
 A failure adds these handlers to a second outbox, once per generation of the flow. The flow is not closed until that
-outbox is empty.
+outbox is empty. *Finish handlers* form a separate list, which the flow's own result adds to that outbox.
 
 **Resuming.** A failed flow continues to accept the results of its running steps, but `take` returns no more steps.
 A step that fails the flow, or is cancelled because of the failure, is *halted*: it keeps its message, and is added to a
@@ -76,6 +76,7 @@ A closed flow counts as a result, and can be evicted, unless it is *protected* b
 | `staged:<n>` | The token, the number ranges and the size of the nodes that are staged for a step |
 | `gap`, `gap:<n>` | Whether the next returned flow must skip step numbers, and where a skipped range ends |
 | `handler`, `fired:<n>`, `failure:<run>` | The flow's innermost handler, when each handler last fired, and why |
+| `finish` | The first finish handler |
 | `generation:<n>` | The generation of a resumed step, or of the flow for `START` |
 | `halted`, `halted:<i>` | The list of halted steps |
 | `last` | The node that has the flow's value, even if a failure has filled `END` |
@@ -179,9 +180,9 @@ class FlowStore(FeatureStore):
     async def add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float) -> bool:
         """Add the next batch of nodes to a flow. If it has finished and cannot be resumed, return `False` instead.
 
-        Adding step 1 creates the flow. A gather must be added after its members, a handler before the nodes that refer
-        to it, and the node with the slot `END` last. Until that node is added, each call must follow the previous call
-        within `lease_s` seconds. If a call is late, the `START` node finishes the flow without a result.
+        Adding step 1 or a finish handler creates the flow. A gather must be added after its members, a handler before
+        the nodes that refer to it, and the node with the slot `END` last. Until that node is added, each call must
+        follow the previous call within `lease_s` seconds. If a call is late, the flow finishes without a result.
 
         Raises:
             StoreFull: Flows have reached their share of the memory, or this flow is too large.
@@ -203,7 +204,7 @@ class FlowStore(FeatureStore):
             head=encode(head),
             lease_ms=round(lease_s * 1000),
             encoded_nodes=_encode_nodes(nodes),
-            has_first_step=any(node.number == 1 for node in nodes),
+            has_first_step=any(node.number == 1 or node.is_finish for node in nodes),
             **taking,
         )
 
@@ -322,8 +323,8 @@ class FlowStore(FeatureStore):
         """Record that handler runs leased by `take` have been published."""
         await self._run("confirm the error handlers of a flow", _CONFIRM_HANDLERS, flow_id, runs=names)
 
-    async def close(self, flow_id: str, ttl_s: float, generation: int | None = None, failed_ttl_s: float = 0) -> None:
-        """Set a finished flow to expire. Call this once the flow's result has been recorded.
+    async def close(self, flow_id: str, ttl_s: float, generation: int | None = None, failed_ttl_s: float = 0) -> bool:
+        """Set a finished flow to expire, once its result is recorded. Return true if it must publish handlers first.
 
         Args:
             flow_id: The ID of the flow.
@@ -333,7 +334,7 @@ class FlowStore(FeatureStore):
             failed_ttl_s: How long to keep a flow that can be resumed, in seconds. With 0, it is kept for a week, and
                 for as long as any of its steps has a dead letter.
         """
-        await self._run(
+        reply = await self._run(
             "close a flow",
             _CLOSE,
             flow_id,
@@ -342,6 +343,7 @@ class FlowStore(FeatureStore):
             failed_ttl_ms=round((failed_ttl_s or REVIEW_S) * 1000),
             waits_for_dead_letters=not failed_ttl_s,
         )
+        return bool(reply)
 
     async def release_failed(self, flow_id: str, horizon_ms: int | None = None) -> None:
         """Let a failed flow expire, unless a step has a dead letter or the flow's review time is after the horizon."""
@@ -450,13 +452,13 @@ class FlowStore(FeatureStore):
         return statuses
 
     async def messages(self, flow_id: str) -> AsyncGenerator[bytes]:
-        """Yield the messages of a running flow's unfinished steps and error handlers."""
+        """Yield the messages of a running flow's unfinished steps and handlers."""
         read = partial(self.transport.command, "read the tasks of a flow", "HMGET", flow_key(flow_id), durable=False)
-        end, last = await read(END, "steps")
+        end, last, finish = await read(END, "steps", "finish")
         if end is not None:
             return
 
-        numbers: Sequence[int] = range(1, int(last or 0) + 1)
+        numbers: Sequence[int] = [*range(1, int(last or 0) + 1), *([int(finish)] if finish else ())]
         seen = {0}
         while numbers:  # The first round reads the steps, and each further round the handlers that enclose them.
             handlers: set[int] = set()
@@ -480,7 +482,7 @@ def decode_work(flow_id: str, reply: Any) -> FlowWork:
     ready, has_more, outcome, in_flight, runs = reply
     steps = [ReadyStep(number, Raw(task), bool(is_repeat), *rest) for number, task, is_repeat, *rest in ready]
     handlers = [
-        HandlerRun(name.decode(), Raw(task), failure, bool(is_repeat)) for name, task, failure, is_repeat in runs
+        HandlerRun(name.decode(), Raw(task), failure, *map(bool, flags)) for name, task, failure, *flags in runs
     ]
     state = None
     last_results = None

@@ -49,7 +49,8 @@ class FlowTracking(ResultHooks):
         if flow.is_closed and flow.has_failed:  # A failed flow can outlive its result.
             return status(state="failed")
         note = f"{flow.finished} of {flow.steps} steps have finished"
-        return status(state="running", since=flow.head.created, progress=flow.finished / flow.steps, note=note)
+        progress = flow.finished / max(1, flow.steps)
+        return status(state="running", since=flow.head.created, progress=progress, note=note)
 
     async def generation(self, task_id: str) -> int:
         node = node_of(task_id)

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.features.flows.shop import failures, seen
+from tests.features.flows.shop import failures, outcomes, seen
 from tests.store.conftest import harness, other, store
 from tests.tasks.conftest import forget
 
@@ -11,3 +11,4 @@ __all__ = ["forget", "harness", "other", "store"]  # fixtures
 def clear_seen():
     seen.clear()
     failures.clear()
+    outcomes.clear()

@@ -9,12 +9,13 @@ from pathlib import Path
 
 import anyio
 
-from fogactors import Context, Flow, FlowFailure, Outcome, Results, Service, Skip, chain, gather
+from fogactors import Context, Flow, FlowFailure, FlowOutcome, Outcome, Results, Service, Skip, chain, gather
 from fogactors.errors import ChildCrashed
 
 shop = Service("flows")
 seen: list[str] = []
 failures: list[FlowFailure] = []
+outcomes: list[FlowOutcome] = []
 
 
 @dataclass
@@ -168,3 +169,13 @@ def read_total(numbers: list[int], path: Path) -> int:
 @shop.task
 def write_error(failure: FlowFailure, path: Path) -> None:
     path.write_text(failure.error.type)
+
+
+@shop.task
+async def clean_up(outcome: FlowOutcome) -> None:
+    outcomes.append(outcome)
+
+
+@shop.task(process=True)
+def submit_with_finish_handler() -> str:
+    return shop.blocking.submit(chain(times.call(1)).on_finish(clean_up)).id

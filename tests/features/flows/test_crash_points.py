@@ -9,7 +9,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from fogactors import Flow, FlowFailure, Outcome, chain, gather, task
+from fogactors import Flow, FlowFailure, FlowOutcome, Outcome, chain, gather, task
 from fogactors.embedded.broker.client import MemoryBus
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FogError
@@ -55,6 +55,11 @@ async def cleans_up(failure: FlowFailure) -> None:
 
 
 @task(registry=crash_tasks.registry)
+async def finishes(outcome: FlowOutcome) -> None:
+    await crash_tasks.run(f"finished {outcome.state}")
+
+
+@task(registry=crash_tasks.registry)
 async def expands() -> Flow[list[str]]:
     """Return a different flow in each run."""
     number = await crash_tasks.run("expands")
@@ -83,6 +88,7 @@ SCENES = {
     "fails": (gather([works.call("a"), fails.call("b")], into=works.call("never")), "ValueError"),
     "poisoned": (gather([dies.call("b")], into=works.call("never")), "WorkerLost"),
     "handled": (chain(fails.options(retry=0).call("b"), works.call("never")).on_error(cleans_up), "ValueError"),
+    "finished": (chain(works.call("a")).on_finish(finishes), b'"a"'),
     "returned": (chain(expands, agrees), b"true"),
     "resumed": (chain(works.call("once"), needs_repair, works.call("c")), b'"c"'),
 }
@@ -156,6 +162,9 @@ def play(schedule: Schedule) -> World:
                 assert found == expected or (has_crashed and found == "PartiallySubmitted"), str(schedule)
                 if schedule.scenes == ("handled",):
                     assert 1 <= world.runs[f"handled {found}"] <= most_runs, str(schedule)
+                if schedule.scenes == ("finished",):
+                    state = "succeeded" if found == expected else "failed"
+                    assert 1 <= world.runs[f"finished {state}"] <= most_runs, str(schedule)
                 if schedule.scenes == ("resumed",) and found == expected:
                     entry = await DeadLetterIndex(local_store(world.store)).get(f"{flow_id}.2")
                     assert entry.state == "replayed", str(schedule)

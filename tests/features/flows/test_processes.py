@@ -13,6 +13,7 @@ from tests.features.flows.shop import (
     read_total,
     shop,
     slowly,
+    submit_with_finish_handler,
     write_error,
     write_total,
 )
@@ -63,6 +64,13 @@ async def test_replay_resumes_a_flow_that_fanned_out_and_ran_its_handler(fog: Fo
 
         await eventually(is_replayed, "the dead letter", timeout=60)
         assert await handle.result(60) == 16
+
+
+async def test_child_process_submits_a_flow_with_a_finish_handler(fog: Fog):
+    fog.start(*WORKER)
+    async with shop:
+        flow_id = await (await submit_with_finish_handler.submit()).result(60)
+        await shop.handle(f"{flow_id}.finish1.0").result(60)
 
 
 async def test_step_after_gather_runs_once_even_if_workers_are_killed(fog: Fog):

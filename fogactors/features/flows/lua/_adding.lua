@@ -16,6 +16,10 @@ local function add_nodes(nodes)
       if node.number > 0 then last = node.number end
       if node.number > 0 or node.handles then redis.call('HSET', flow, 'task:' .. node.number, each[2]) end
       if node.handles == 'flow' then redis.call('HSET', flow, 'handler', node.number) end
+      if node.is_finish then
+        redis.call('HSET', flow, 'finish', node.number)
+        redis.call('HSETNX', flow, 'steps', 0) -- Such a flow is stored even if it has no steps.
+      end
       if not node.handles then enqueue(flow, node) end
     end
   end

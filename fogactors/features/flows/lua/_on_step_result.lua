@@ -3,6 +3,14 @@
 --- @include flows/_advancing
 --- @import fogactors.features.flows.model: END
 
+-- Stores the flow's own result, and fires its finish handlers. They do not need its value, which may be large.
+local function finish(flow, result)
+  redis.call('HSET', flow, 'result:0', result)
+  local handler = tonumber(redis.call('HGET', flow, 'finish'))
+  if handler then fire(flow, handler, state_of(result) == 'succeeded' and stub('succeeded') or result) end
+  return fill(flow, END, 0)
+end
+
 local function on_step_result(flow, id, node, result)
   local number, state, generation = node.number, state_of(result)
   if generation < number_at(flow, 'generation:' .. number) then return end
@@ -31,9 +39,8 @@ local function on_step_result(flow, id, node, result)
     halt(stub(state))
     if not is_running then return end
     local failure = stub('failed', string.format('{"type":"StoreFull","message":"%s"}', reason))
-    redis.call('HSET', flow, 'result:0', failure)
     fire(flow, node.handler, failure)
-    return fill(flow, END, 0)
+    return finish(flow, failure)
   end
   if growth > 0 then grow(flow, growth) end
   if is_halted then
@@ -50,10 +57,7 @@ local function on_result(flow, id, number, result)
   if tonumber(number) > (tonumber(redis.pcall('HGET', flow, 'steps')) or -1) then return end
   if has(flow, 'result:' .. number) then return end
   redis.call('ZADD', DUE, 'XX', 'LT', now_ms(), id)
-  if number == 0 then
-    redis.call('HSET', flow, 'result:0', result)
-    return fill(flow, END, 0)
-  end
+  if number == 0 then return finish(flow, result) end
   local node = node_of(flow, number)
   if is_part(flow, node) then on_step_result(flow, id, node, result) end
 end
