@@ -24,6 +24,7 @@ from fogactors import (
     Service,
     TaskFailure,
     Throttled,
+    WaitTimeout,
     chain,
     query,
 )
@@ -38,6 +39,7 @@ DEBOUNCE_MAX_S = 2.5
 FAIR_RUN_S = 0.3
 PAUSE_S = 2.0
 RATE_PER_S = 4
+SLEEP_S = 1.0
 TICK_S = 2
 TIMER_S = 3
 
@@ -233,6 +235,23 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
             if ctx.attempt == 1:
                 raise PlannedFailure
             return run.number
+
+    async def workflow(job: str, seconds: float, timeout_s: float, ctx: Context = Context()) -> tuple[int, int | None]:
+        async def draw() -> int:
+            with history.running("draw", job) as step:
+                return step.number
+
+        with history.running("workflow", job, attempt=ctx.attempt) as run:
+            run.notes["drawn"] = await ctx.step("draw", draw)
+            child, _ = await asyncio.gather(ctx.run("child", app.plain.call(job, seconds)), ctx.sleep("rest", SLEEP_S))
+            run.notes["rested_at"] = history.world.elapsed_s
+            try:
+                return child, await ctx.wait_for("answer", int, timeout=timeout_s)
+            except WaitTimeout:
+                return child, None
+
+    app.workflow = app.service.task(name="workflow")(workflow)
+    app.limited_workflow = app.service.task(name="limited_workflow", at_once=1)(workflow)
 
     @task(at_once=AT_ONCE, per="key")
     async def limited(job: str, seconds: float, key: int, ctx: Context = Context()) -> int:

@@ -21,10 +21,10 @@ from msgspec import json
 from sqlalchemy.orm import Session
 
 from fogactors import File, Handle, chain, gather
-from fogactors.errors import FlowNotResumable, FogError, ResultExpired
+from fogactors.errors import FlowNotResumable, FogError, ResultExpired, SignalRejected
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import PRIORITIES, DeadLetter, TaskResult
-from tests.simulation.app import AT_ONCE, ATTEMPTS, DEBOUNCE_MAX_S, DEBOUNCE_S, PAUSE_S, SITE, TIMER_S
+from tests.simulation.app import AT_ONCE, ATTEMPTS, DEBOUNCE_MAX_S, DEBOUNCE_S, PAUSE_S, SITE, SLEEP_S, TIMER_S
 from tests.simulation.history import Run
 from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use, was_frozen
 from tests.simulation.system import System
@@ -332,6 +332,60 @@ class TaskWithStep(PlainTask):
         for run in self.runs("draw"):
             is_repeated = stored_at + 1 < run.started < self.finished and could_use(self.history, run, "store")
             self.require(not (stored and is_repeated), Guarantee.STEP, f"{run} started after the step was stored")
+
+
+class Workflow(PlainTask):
+    """A task that runs another, sleeps, and waits for a signal that races with its timeout."""
+
+    is_signalled: bool | None = None
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        task = self.rng.choice((self.app.workflow, self.app.workflow, self.app.limited_workflow))
+        return task.submit(self.job, self.seconds, self.rng.choice((1, 1, 600)))
+
+    async def wait(self) -> None:
+        await asyncio.sleep(self.rng.choice((0, 1, 2, 2.05, 3)))
+        self.is_signalled = await retry(self.signal)
+        await super().wait()
+
+    async def signal(self) -> bool:
+        try:
+            await self.handle.signal("answer", 7)
+        except SignalRejected:
+            return False
+        return True
+
+    def check_outcome(self) -> None:
+        if not self.require(self.value, Guarantee.FINISHES, self.outcome):
+            return
+        child, answer = self.value
+        self.require(child in [run.number for run in self.runs("plain")], Guarantee.FINISHES, self.outcome)
+        self.require((answer == 7) == self.is_signalled, Guarantee.SIGNAL, f"{self.outcome}; {self.is_signalled=}")
+
+    def check_runs(self) -> None:
+        runs = [run for run in self.runs("workflow") if run.notes and run.started < self.finished]
+        self.require({run.attempt for run in runs} <= {1}, Guarantee.WAIT, "a wait used an attempt")
+        self.require(len({run.notes["drawn"] for run in runs}) <= 1, Guarantee.STEP, "the step has several values")
+        children = {run.task_id for run in self.runs("plain")}
+        self.require(len(children) <= 1, Guarantee.WAIT, f"it ran the tasks {children}")
+        rested_s = min((run.notes["rested_at"] - self.started for run in runs if "rested_at" in run.notes), default=9)
+        self.require(rested_s > SLEEP_S - CLOCK_ERROR_S, Guarantee.DELAY, f"it woke after {rested_s:.3f} s")
+
+
+class CancelledWorkflow(Workflow):
+    """A task that is cancelled while it waits for a long task."""
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.workflow.submit(self.job, 240, 600)
+
+    async def wait(self) -> None:
+        await asyncio.sleep(self.rng.choice((0, 0.02, 0.1, 3)))
+        await retry(self.handle.cancel)
+        await PlainTask.wait(self)
+
+    def check_outcome(self) -> None:
+        self.require(self.result.state == "cancelled", Guarantee.FINISHES, self.outcome)
+        self.require(not any(run.returned for run in self.runs("plain")), Guarantee.CANCEL_CHILD, "its task finished")
 
 
 class LimitedTask(PlainTask):
@@ -1169,7 +1223,7 @@ class SiteBurst(Operation):
 FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "tasks": (PlainTask, CollectedTask, DelayedTask, TaskWithDeadline),
     "retries": (RetriedTask,),
-    "steps": (TaskWithStep,),
+    "steps": (TaskWithStep, Workflow, Workflow, CancelledWorkflow),
     "flows": (Flow, ResumedFlow),
     "limits": (
         *(LimitedTask, PacedTask, FairlyLimitedTask, FairlyPacedTask) * 2,

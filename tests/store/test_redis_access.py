@@ -22,6 +22,7 @@ from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
 from fogactors.features.limits.store import CHANNEL, LimitStore, Rule
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.schedules.store import ScheduleStore
+from fogactors.features.steps.signals import send_signal
 from fogactors.features.steps.store import StepStore
 from fogactors.payloads.cache import content_id
 from fogactors.payloads.index import Holder, PayloadIndex, Shortage
@@ -97,7 +98,8 @@ for operation, roles in {
     "count_waiting": (*READERS, "dlq-reaper", "metrics-sink", "task-submitter", "task-worker"),
     "use_fair_queues": (*WORKERS, *READERS),
     "listen_limits": (*WORKERS, *READERS),
-    "read_limited_task": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway"),
+    "read_limited_task": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway", "dlq-reaper"),
+    "signal": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway"),
     "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
 }.items():
@@ -184,6 +186,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "count_waiting": lambda: count_waiting(store, ["work.shop"]),
         "listen_limits": lambda: listen(CHANNEL + "shop"),
         "put_step": lambda: StepStore(store).put("me-1", "charge", "1", 60),
+        "signal": lambda: send_signal(store, store.result, token_hex(), "approval", b"true"),
         "expire_steps": lambda: StepStore(store).expire("parent", 60),
         "vouch": lambda: store.quarantine.vouch("n1", [("work.shop", "t")], 60),
         "withdraw": lambda: store.quarantine.withdraw_and_read("n1", "work.shop", ["t"]),

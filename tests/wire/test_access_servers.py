@@ -38,6 +38,7 @@ from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.permissions import user_definitions
 from fogactors.wire.work import work_queue
+from tests.features.steps.test_waits import waits_for
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.store import far
 from tests.store.walled import AclRedis
@@ -443,6 +444,33 @@ async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walle
         handle = await chain(delayed, double.call(21)).submit()
         await fog.role("dlq-reaper", **walled.as_("reaper"))
         await service.handle(f"{handle}.1").cancel()  # no worker has this step, so the reaper publishes the next one
+        assert await handle.result(30) == 42
+
+
+WORKFLOW = """
+
+from fogactors import Context
+
+
+@service.task(name="approve")
+async def approve(ctx: Context = Context()) -> int:
+    return await ctx.run("double", double.call(await ctx.wait_for("number", int, timeout=600)))
+"""
+
+
+async def test_submitter_can_resume_a_workflow(fog: Fog, walled: Walled):
+    name = f"app_{uuid4().hex[:8]}"
+    (fog.folder / f"{name}.py").write_text(FLOW.format(name=name) + WORKFLOW)
+    await fog.start("worker", f"{name}:service", **walled.as_("worker")).line(" is up ")
+    service = Service(name, url=walled.amqp_url("asker"), store=walled.redis.url_of("asker"))
+
+    @service.task(name="approve")
+    async def approve() -> int: ...
+
+    async with service:
+        handle = await approve.submit()
+        await waits_for(handle, "number")
+        await handle.signal("number", 21)
         assert await handle.result(30) == 42
 
 

@@ -62,7 +62,7 @@ async def send_signal(store: Store, peek: Peek, task_id: str, name: str, value: 
         stored = await steps.get(task_id, field)
     else:
         await _check_unfinished(peek, task_id, subject)
-        wait = json.decode(fields.get(field_of(WAIT, 0, "signal", name), b"{}"), type=Wait)
+        wait = json.decode(fields.get(field_of(WAIT, round_, "signal", name), b"{}"), type=Wait)
         if wait.schema and (mismatch := _mismatch(wait.schema, value)):
             raise SignalRejected(f"{subject}: the value does not match the type that the task waits for: {mismatch}")
         stored = None

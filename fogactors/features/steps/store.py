@@ -9,7 +9,7 @@ A step's name has no control characters, so the fields of waits start with a tab
 |---|---|
 | `\\twait <round> <kind> <name>` | A `Wait` |
 | `\\tvalue <round> <kind> <name>` | A signal or `TIMED_OUT`, or the result of `ctx.run` |
-| `\\trejection <round> <kind> <name>` | The reason why the task has rejected a signal |
+| `\\trejection <round> <kind> <name>` | A marker that the task has rejected a signal |
 | `\\twoken` | A marker that is set if a signal or a result has arrived while the task was not suspended |
 
 A wait starts at round 0. The next one starts when it rejects a signal, or learns more about the work that it runs.

@@ -71,35 +71,44 @@ class Waits:
     async def signal(self, name: str, kind: Any, timeout_s: float) -> Any:
         fingerprint = stored_name("", self._fingerprint) or None
         new = Wait(seconds=timeout_s, schema=schema_of(kind), fingerprint=fingerprint)
-        wait, elapsed_s = await self._start(field_of(WAIT, 0, "signal", name), new)
-        if wait.fingerprint != fingerprint:
-            raise TaskResultError(f"signal {name!r} belongs to an earlier task with the same ID; use a new ID")
-
-        note = f"waiting for the signal {name!r} for up to {span(wait.seconds)}"
-        round_ = 0
+        first, elapsed_s = await self._start(self._field(WAIT, 0, "signal", name), new)
+        note = f"waiting for the signal {name!r} for up to {span(first.seconds)}"
+        round_ = -1
         while True:
+            round_ += 1
+            wait, _ = await self._start(field_of(WAIT, round_, "signal", name), new)
+            if wait.fingerprint != fingerprint:  # The round belongs to a task with the same ID, but other arguments.
+                await self._reject(name, round_)
+                continue
+
             field = field_of(VALUE, round_, "signal", name)
             value = await self.client.get(self._task_id, field)
-            if value is None and elapsed_s >= wait.seconds:
+            if value is None and elapsed_s >= first.seconds:
                 value = await self.client.put(self._task_id, field, TIMED_OUT)
             if value is None:
-                return Pending(wait.seconds - elapsed_s, note)
+                return Pending(first.seconds - elapsed_s, note)
             if value == TIMED_OUT:
-                raise WaitTimeout(f"the signal {name!r} did not arrive within {span(wait.seconds)}")
-
-            rejection_field = field_of(REJECTION, round_, "signal", name)
+                raise WaitTimeout(f"the signal {name!r} did not arrive within {span(first.seconds)}")
             try:
                 return decode_value(value.encode(), kind)
             except BAD_VALUE as error:
-                rejection = await self.client.get(self._task_id, rejection_field)
-                if rejection is None and wait.schema != new.schema:  # Another version may accept the value.
+                if wait.schema != new.schema and not await self._is_rejected(name, round_):
+                    # Another version of the task may accept the value.
                     text = f"signal {name!r} does not match its type, which has changed: {reason(error)}"
                     raise TaskResultError(text) from error
-                if rejection is None:
-                    await self.client.put(self._task_id, rejection_field, "true")
+                if await self._reject(name, round_):
                     self._log.warning("signal %r was ignored: %s", name, reason(error))
                 note = f"waiting for the signal {name!r}; an earlier value was ignored: {reason(error):.200}"
-                round_ += 1
+
+    async def _is_rejected(self, name: str, round_: int) -> bool:
+        return await self.client.get(self._task_id, field_of(REJECTION, round_, "signal", name)) is not None
+
+    async def _reject(self, name: str, round_: int) -> bool:
+        """Let senders use a signal's next round. Return whether this is new."""
+        if await self._is_rejected(name, round_):
+            return False
+        await self.client.put(self._task_id, field_of(REJECTION, round_, "signal", name), "true")
+        return True
 
     async def run(self, name: str, work: Work[Any]) -> Any:
         first = work.task if isinstance(work, TaskCall) else cast("Any", work).first
