@@ -99,6 +99,8 @@ for operation, roles in {
     "use_fair_queues": (*WORKERS, *READERS),
     "listen_limits": (*WORKERS, *READERS),
     "read_limited_task": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway", "dlq-reaper"),
+    # Any role that records a result wakes the task that waits for it, by writing to its steps.
+    "put_step": (*READERS, "dlq-reaper", "submitter", "task-submitter", "site-gateway"),
     "signal": (*WORKERS, *READERS, "submitter", "task-submitter", "site-gateway"),
     "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
