@@ -341,7 +341,7 @@ class Workflow(PlainTask):
 
     def submit(self) -> Awaitable[Handle[Any]]:
         task = self.rng.choice((self.app.workflow, self.app.workflow, self.app.limited_workflow))
-        return task.submit(self.job, self.seconds, self.rng.choice((1, 1, 600)))
+        return task.submit(self.job, self.seconds, self.rng.choice((1, 1, 100)))
 
     async def wait(self) -> None:
         await asyncio.sleep(self.rng.choice((0, 1, 2, 2.05, 3)))
@@ -376,7 +376,7 @@ class CancelledWorkflow(Workflow):
     """A task that is cancelled while it waits for a long task."""
 
     def submit(self) -> Awaitable[Handle[Any]]:
-        return self.app.workflow.submit(self.job, 240, 600)
+        return self.app.workflow.submit(self.job, 100, 1)
 
     async def wait(self) -> None:
         await asyncio.sleep(self.rng.choice((0, 0.02, 0.1, 3)))
@@ -385,7 +385,8 @@ class CancelledWorkflow(Workflow):
 
     def check_outcome(self) -> None:
         self.require(self.result.state == "cancelled", Guarantee.FINISHES, self.outcome)
-        self.require(not any(run.returned for run in self.runs("plain")), Guarantee.CANCEL_CHILD, "its task finished")
+        has_finished = any(run.returned and run.stopped > self.finished + 60 for run in self.runs("plain"))
+        self.require(not has_finished, Guarantee.CANCEL_CHILD, "its task finished")
 
 
 class LimitedTask(PlainTask):

@@ -184,7 +184,7 @@ class Announcer:
         self._is_sweeping = False
 
     def _dismiss_if_cancelled(self, entry: Entry) -> None:
-        """Remove a step of a cancelled flow, or a task that was cancelled while no worker was running."""
+        """Remove a step of a cancelled flow."""
         node = node_of(entry.id)
-        if self._executor.is_cancelled(entry.id) or (node is not None and self._executor.is_cancelled(node[0])):
+        if node is not None and self._executor.is_cancelled(node[0]):
             self._claimer.dismiss(entry.id)

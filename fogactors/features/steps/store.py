@@ -99,6 +99,7 @@ _SIGNAL: Final = LuaScript("steps/signal")
 _PUT: Final = LuaScript("steps/put")
 _RENEW: Final = LuaScript("steps/renew")
 _REVIEW: Final = LuaScript("steps/review")
+_REVIEW_HOLDS: Final = LuaScript("steps/review_holds")
 _EXPIRE: Final = LuaScript("steps/expire")
 
 
@@ -167,10 +168,14 @@ class StepStore(FeatureStore):
         await _RENEW.run(self.transport, "renew steps", steps=steps_key(task_id), ttl_ms=math.ceil(ttl_s * 1000))
 
     async def reclaim(self, horizon_ms: int, result_ttl_s: float) -> None:
-        """Expire the steps of the tasks that cannot arrive. See `fogactors.store.pending`."""
+        """Expire the steps of the tasks that cannot arrive, and release their holds. See `fogactors.store.pending`."""
         async for keys in PendingStore(self.transport).keys(f"{PREFIX}*"):
             for task_id in await _REVIEW.run(self.transport, "review steps", steps_keys=keys, horizon_ms=horizon_ms):
                 await self.expire(task_id.decode(errors="replace"), result_ttl_s)
+        async for keys in PendingStore(self.transport).keys(holder_key("*")):
+            holders = await _REVIEW_HOLDS.run(self.transport, "review holds", held_lists=keys, horizon_ms=horizon_ms)
+            for holder in holders:
+                await HoldStore(self.transport).release(holder.decode(errors="replace"), result_ttl_s)
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Make a finished task's steps evictable, like results, and expire them in `ttl_s` seconds.

@@ -20,6 +20,7 @@ from fogactors import (
     gather,
 )
 from fogactors.features.deadletters.replay import replay_of
+from fogactors.features.limits.hooks import LimitHooks
 from fogactors.tasks.events import TaskSuspended
 from tests.support.errors import raises
 from tests.support.polling import eventually
@@ -307,6 +308,11 @@ async def test_cancelling_a_suspended_task_cancels_what_it_runs():
         await handle.cancel()
         with pytest.raises(TaskCancelled):
             await child.result(timeout=5)
+
+
+async def test_work_is_cancelled_even_if_no_worker_receives_the_command(monkeypatch):
+    monkeypatch.setattr(LimitHooks, "cancelled", lambda *_: None)
+    await test_cancelling_a_suspended_task_cancels_what_it_runs()
 
 
 async def test_task_whose_steps_are_lost_becomes_a_replayable_dead_letter():

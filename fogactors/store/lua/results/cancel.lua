@@ -33,6 +33,7 @@ if not keep then
   redis.call('SET', result_key, stored, 'PX', ttl_ms)
   retain(task_id, keys_of(result_key, attempt_key), #stored, ttl_ms)
   wake_holders(task_id)
+  hooks.wake_task(task_id) -- It must cancel the work that it runs, even if no worker receives the command.
   announce(notification)
 end
 hooks.flow_on_recorded(result_key, stored)
