@@ -79,7 +79,7 @@ lazy from fogactors.tasks.define.task import AsyncTaskDef, PartialCall, SyncTask
 lazy from fogactors.tasks.run.process.setup import preload
 lazy from fogactors.tasks.run.release_files import release_file
 lazy from fogactors.util.tracing import traced, traceparent
-lazy from fogactors.wire.operations import Cancellation, TaskStatus
+lazy from fogactors.wire.operations import Cancellation, TaskStatus, TaskStep
 lazy from fogactors.wire.sites import UplinkStatus
 
 __all__ = [
@@ -125,6 +125,7 @@ __all__ = [
     "TaskDecorator",
     "Resource",
     "TaskStatus",
+    "TaskStep",
     "TaskSummary",
     "UplinkStatus",
     "default_service",

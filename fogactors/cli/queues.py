@@ -60,7 +60,7 @@ async def queues(
 
 
 def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
-    """Return a table with a row for each queue, plus one row for the shared delay queues."""
+    """Return a table with a row for each queue, plus rows for the shared delay queues and for suspended tasks."""
     table = PlainTable("queue", *COLUMNS, numbers=COLUMNS)
     for queue in queues:
         table.add_row(
@@ -76,6 +76,9 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
         )
     if delayed:
         table.add_row("(delays and retries)", "", "", f"{delayed:,}")
+    for queue in queues:
+        if queue.suspended:
+            table.add_row(f"(suspended in {queue.name})", "", "", f"{queue.suspended:,}")
     return table
 
 

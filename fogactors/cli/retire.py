@@ -62,7 +62,7 @@ def _preview(plan: RetirementPlan) -> Iterator[str]:
     for queue, length in plan.queues.items():
         yield f"queue      {queue}: {count_of(length, 'message')}"
     if plan.tasks.count:
-        yield f"tasks      about {plan.tasks.count:,} to cancel, including those that are delayed or wait for a limit"
+        yield f"tasks      about {plan.tasks.count:,} to cancel, including delayed, limited and suspended ones"
     for schedule_id in plan.schedules:
         yield f"schedule   {schedule_id}"
     for removal in plan.actors:

@@ -1,4 +1,4 @@
-"""The `fogactors task` commands, which inspect and cancel tasks."""
+"""The `fogactors task` commands, which inspect, signal and cancel tasks."""
 
 import asyncio
 import shlex
@@ -27,6 +27,7 @@ from fogactors.logs.output import KEPT_CHARS
 from fogactors.ops.activity import activity_of
 from fogactors.ops.formats import count_of, described
 from fogactors.ops.purge import Purge, PurgePlan, plan_purge
+from fogactors.ops.signals import send_typed_signal
 from fogactors.parts import first_result
 from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.connect import Clients, connect
@@ -43,7 +44,7 @@ from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskState
-from fogactors.wire.operations import Cancellation, TaskStatus
+from fogactors.wire.operations import Cancellation, TaskStatus, TaskStep
 from fogactors.wire.redaction import Redactor
 
 EXIT_NOT_FOUND: Final = 1
@@ -59,7 +60,7 @@ STACK_WAIT_S: Final = 3.0
 CONCURRENCY: Final = 100
 """The number of tasks to cancel concurrently. Each cancellation may wait up to one second for an executor's reply."""
 
-task = typer.Typer(description="List, inspect and cancel tasks.", no_args_is_help=True)
+task = typer.Typer(description="List, inspect, signal and cancel tasks.", no_args_is_help=True)
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", description="The ID of a task.")]
 
@@ -204,14 +205,15 @@ async def show_status(
     site: AtSite = None,
     json: Json = False,
 ) -> int:
-    """Show a task's status: finished, running, scheduled, queued or unknown.
+    """Show a task's status: finished, running, waiting, scheduled, queued or unknown.
 
-    For a running task, the output includes the worker and the start time. For a failed task, it includes the error."""
+    For a running task, the output includes the worker and the start time. For a failed task, it includes the error.
+    It also lists the task's steps and waits, without their values."""
     if site:
         return await run_at_site(context, site)
     async with _tracker() as tracker:
         status = await tracker.where(id)
-    print_result(json, status, _describe_status(status))
+    print_result(json, status, _describe_status(status), *map(_describe_step, status.steps))
     if json:
         return 0
     if id.endswith(FLOW) and status.state in ("running", "failed"):
@@ -259,6 +261,39 @@ def _describe_status(status: TaskStatus) -> str:
     if status.error:
         line += f": {' '.join(status.error.split())}"
     return line
+
+
+def _describe_step(step: TaskStep) -> str:
+    line = f"  {step.kind} {step.name!r}: {step.state}"
+    if step.until and step.state == "pending":
+        line += f" until {step.until.isoformat(timespec='seconds')}"
+    if step.child:
+        line += f" ({step.child})"
+    return line
+
+
+@task.command()
+@in_loop
+async def signal(
+    context: typer.Context,
+    id: TaskId,  # noqa: A002
+    name: Annotated[str, typer.Argument(metavar="NAME", description="The name that the task passes to ctx.wait_for.")],
+    value: Annotated[str, typer.Argument(metavar="[JSON]", description="The value of the signal.")] = "null",
+    site: AtSite = None,
+    json: Json = False,
+) -> int:
+    """Send a signal to a task. It is stored even if the task has not reached its wait.
+
+    Exits 1 if the task has finished, or if its wait has timed out, has another value or expects another type."""
+    if site:
+        return await run_at_site(context, site)
+    async with connect(remote_settings(), "signal") as clients:
+        store = await clients.open_store()
+        status = await send_typed_signal(store, Tracker(clients.bus, store, CLIENT_HOOKS), id, name, value)
+    print_result(json, {"task_id": id, "name": name}, f"sent the signal {name!r} to {id}")
+    if not any(step.name == name and step.state == "pending" for step in status.steps):
+        print_stderr(f"the task was not waiting for it; check the ID with `fogactors task status {shlex.quote(id)}`")
+    return 0
 
 
 class AttemptOutput(Struct):
@@ -541,6 +576,9 @@ def purge(
         str,
         typer.Option("--name", metavar="PATTERN", description="Only tasks with this name, according to the history."),
     ] = "",
+    suspended: Annotated[
+        bool, typer.Option("--suspended", description="Also cancel the tasks that wait for a time, signal or result.")
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", description="Do not ask for confirmation.")] = False,
     json: Json = False,
 ) -> None:
@@ -551,7 +589,7 @@ def purge(
 
     async def create_plan() -> PurgePlan:
         async with connect(settings, "purge") as clients:
-            return await plan_purge(clients, queues, name)
+            return await plan_purge(clients, queues, name, suspended=suspended)
 
     async def run_plan() -> int:
         async with connect(settings, "purge") as clients:
@@ -566,6 +604,8 @@ def purge(
     plan = run_loop(create_plan)
     if not settings.history.retention_s:
         print_stderr("the history is disabled, so delayed tasks are kept, and --name matches nothing")
+    if plan.suspended and not suspended:
+        print_stderr(f"keeping {count_of(len(plan.suspended), 'suspended task')}; to cancel them too, add --suspended")
     if plan.count and not yes:
         what = f"about {count_of(plan.count, 'task')} in {', '.join(plan.ready)}"
         if not sys.stdin.isatty():

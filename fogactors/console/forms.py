@@ -1,4 +1,4 @@
-"""The forms that submit a task and edit a dead letter.
+"""The forms that submit a task, send a signal and edit a dead letter.
 
 The console does not import the application, so an executor checks the arguments before they are sent.
 """
@@ -17,6 +17,7 @@ from fogactors.console.monitor import Monitor
 from fogactors.console.pages import Query, signature_for
 from fogactors.errors import ConfigError
 from fogactors.ops.dlq_edit import edited, task_of
+from fogactors.ops.signals import send_typed_signal
 from fogactors.runtime.connect import create_submitter
 from fogactors.tasks.executor.drafts import Draft, Verdict
 from fogactors.util.nesting import check_nesting
@@ -129,6 +130,18 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
             raise ConfigError(secrets.text(verdict.error))
     await operator.save(entry, new, replay=bool(form.get("replay")))
     return new.id
+
+
+async def signal(monitor: Monitor, _user: str, form: Query) -> str:
+    """Send a signal to a task, and return the task ID. Raises the errors of `send_typed_signal`."""
+    task_id = form.get("id", "")
+    text = _fields(form).get("value", "").strip() or "null"
+    if not task_id:
+        raise ConfigError("the form is missing a task ID")
+    if HIDDEN in text:
+        raise ConfigError(f"the value contains {HIDDEN}; enter its actual value again")
+    await send_typed_signal(monitor.store, monitor.tracker, task_id, form.get("name", ""), text)
+    return task_id
 
 
 async def submit(monitor: Monitor, user: str, form: Query) -> str:

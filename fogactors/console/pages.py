@@ -22,6 +22,7 @@ from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.features.deadletters.stream import displayed_error
 from fogactors.features.history.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.features.schedules.manage import ScheduleClient
+from fogactors.features.steps.store import StepStore
 from fogactors.ops.activity import activity_of
 from fogactors.ops.actors import list_keys, no_actor, report
 from fogactors.ops.dlq import Operator
@@ -154,6 +155,10 @@ async def task(monitor: Monitor, query: Query) -> Values:
     letter = None
     letter_update = None
     result = None
+    status = None
+    with anyio.move_on_after(STORE_S), suppress(StoreError, WireError, BusError):
+        if await StepStore(monitor.store).outline(id_):
+            status = await monitor.tracker.where(id_, wait_s=0)
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
         letter = await DeadLetterIndex(monitor.store).get(id_)
         if letter is None and row and row["state"] in FAILURES:
@@ -184,6 +189,8 @@ async def task(monitor: Monitor, query: Query) -> Values:
         "task": row,
         "downloads": downloads_of(row),
         "activity": activity,
+        "steps": status.steps if status else (),
+        "wait_note": status.note if status and status.state == "waiting" else "",
         "result": result,
         "result_error": brief(result and result.error),
         "original": original,

@@ -144,6 +144,7 @@ class ConsoleApp:
             "/job": self._start_or_stop,
             "/limits": self._change_limit,
             "/letter": partial(self._send_form, pages.letter, forms.edit),
+            "/task": partial(self._send_form, pages.task, forms.signal),
             "/submit": partial(self._send_form, pages.submit, forms.submit),
         }
         routes = [

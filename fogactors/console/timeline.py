@@ -50,7 +50,7 @@ class Lane:
 
     @property
     def attempts(self) -> int:
-        return sum(bar.kind != "waiting" for bar in self.bars)
+        return sum(bar.kind not in ("waiting", "suspended") for bar in self.bars)
 
     def seconds(self, *, waiting: bool) -> float | None:
         """Return the total time spent waiting or running, or `None` if there is no such bar."""
@@ -81,10 +81,11 @@ def lane_of(id_: str, step: StepStatus | None, task: Row | None, attempts: Seque
         if attempt["generation"] == generation:  # The time until a replay is not time spent in a queue.
             lane.bars.append(Bar("waiting", min(since, start), start))
         if attempt["started"]:
-            lane.bars.append(Bar(attempt["state"], start, max(start, end)))
+            kind = "suspended" if attempt["state"] == "waiting" else attempt["state"]
+            lane.bars.append(Bar(kind, start, max(start, end)))
         since = end
         generation = attempt["generation"]
-    if lane.state in ("scheduled", "queued", "retrying", "crashed", "handed_back"):
+    if lane.state in ("scheduled", "queued", "waiting", "retrying", "crashed", "handed_back"):
         if task["generation"] != generation:
             since = task["at"]
         lane.bars.append(Bar("waiting", min(now, since), now))

@@ -29,6 +29,7 @@ COMMANDS: Final = (
     ("task", "status"),
     ("task", "logs"),
     ("task", "stack"),
+    ("task", "signal"),
     ("dlq", "list"),
     ("dlq", "show"),
     ("dlq", "replay"),

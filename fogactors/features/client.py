@@ -8,6 +8,7 @@ from fogactors.features.flows.tracking import FlowTracking
 from fogactors.features.limits import overrides as overrides  # The embedded store must define its scripts.
 from fogactors.features.limits.backlogs import WaitingTasks
 from fogactors.features.limits.unique import UniqueKeys
+from fogactors.features.steps.report import StepReports
 from fogactors.tasks.client.hooks import ClientHooks
 
 CLIENT_HOOKS: Final = ClientHooks(
@@ -15,6 +16,7 @@ CLIENT_HOOKS: Final = ClientHooks(
         Replays,
         FlowTracking,
         WaitingTasks,
+        StepReports,
     ),
     keys=UniqueKeys,
 )

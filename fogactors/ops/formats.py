@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from fogactors.features.limits.store import WAITS
 from fogactors.payloads.references import describe
 from fogactors.util.text import MAX_JSON_DEPTH, printable_json
 from fogactors.util.units import UNITS_S, format_size, local_zone, span
@@ -36,6 +37,8 @@ def clock(at: datetime | float) -> str:
 
 def limit_text(backlog: LimitBacklog) -> str:
     """Describe the limit that tasks are waiting for, such as `3 at once, 20/min`."""
+    if backlog.task == WAITS:
+        return "none; resumed tasks that need a worker"
     parts: list[str] = []
     if backlog.at_once:
         parts.append(f"{backlog.at_once} at once")

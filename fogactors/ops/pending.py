@@ -108,7 +108,7 @@ class PendingWork:
                     yield PendingCall(service, task.name, bytes(task.args), "in a flow", parameter=task.parameter)
 
     async def in_fair_queues(self) -> AsyncGenerator[PendingCall]:
-        """Yield the tasks that are waiting for a limit. Call this before `in_broker`, which then omits them."""
+        """Yield the tasks that are suspended or wait for a limit. Call this before `in_broker`, which omits them."""
         limits = LimitStore(self._store)
         entries = {entry.id: entry async for entry in limits.entries() if entry.service in self._services}
         for batch in batched(entries, BATCH, strict=False):
@@ -117,7 +117,8 @@ class PendingWork:
                 if body is not None and FLOW not in task_id:
                     self._limited.add(task_id)
                     task = decode(body, TaskMessage, entry.content_type)
-                    yield PendingCall(entry.service, task.name, bytes(task.args), "waiting for a limit")
+                    place = "suspended" if entry.suspension or entry.has_waited else "waiting for a limit"
+                    yield PendingCall(entry.service, task.name, bytes(task.args), place)
 
     async def in_actors(self) -> AsyncGenerator[PendingCall]:
         """Yield the messages and the timers of durable actors."""
@@ -152,7 +153,7 @@ class PendingWork:
                 service = self._service_of(record.queue)
                 if service is not None and record.id not in finished and not record.is_cancelled(cancelled):
                     yield PendingCall(service, record.name, record.args, _place(record, now))
-        await self._count_unrecorded(records, now)
+        await self._count_unrecorded([record for record in records if record.reported_state != "waiting"], now)
 
     async def _finished(self, records: Sequence[Record]) -> set[str]:
         """Return the IDs of the tasks that have finished, although their final records were lost or are late."""
@@ -181,5 +182,7 @@ class PendingWork:
 def _place(record: Record, now: datetime) -> str:
     if record.state == "running":
         return "running"
+    if record.reported_state == "waiting":
+        return "suspended"
     is_delayed = record.state == "retrying" or (record.due is not None and record.due > now)
     return "delayed" if is_delayed else "queued"

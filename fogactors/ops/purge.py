@@ -3,7 +3,8 @@
 AMQP's `queue.purge` would leave handles, flows, unique keys and files waiting for outcomes that never arrive. Instead,
 each ready message is consumed, recorded as cancelled, and only then acknowledged, so an interrupted purge is safe.
 
-Tasks in fair queues are claimed from the store in the same way, and then removed from their backups.
+Tasks in fair queues are claimed from the store in the same way, and then removed from their backups. Suspended tasks
+have started, so they are kept by default. They are cancelled by ID, so that a worker also cancels the work they run.
 
 Delayed tasks share their queues with other services, and a queue cannot be filtered by task name. Such tasks are found
 in the history and cancelled by ID. A worker discards their messages when it receives them. If their queue is about to
@@ -14,7 +15,7 @@ import asyncio
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from fnmatch import fnmatchcase
 from itertools import batched
@@ -63,6 +64,8 @@ class PurgePlan:
         ready: The number of messages to consume from each queue.
         limited: The tasks in fair queues, by ID. Those that are running when the plan is carried out are kept.
         listed: The pending tasks in the history, by ID. They may include the ready ones.
+        suspended: The tasks that have been suspended, by ID.
+        cancels_suspended: Whether to cancel the suspended tasks.
         is_final: Whether the queues are about to be deleted. If so, later tasks are cancelled too, and the messages of
             delayed tasks are removed. Flows are cancelled before their steps, because no error handler could run.
     """
@@ -71,16 +74,21 @@ class PurgePlan:
     ready: dict[str, int]
     limited: dict[str, Entry]
     listed: dict[str, TaskSummary]
+    suspended: dict[str, Entry] = field(default_factory=dict[str, Entry])
+    cancels_suspended: bool = False
     is_final: bool = False
 
     @property
     def count(self) -> int:
         """The estimated number of tasks."""
         scheduled = sum(task.state == "scheduled" for task in self.listed.values())
-        return scheduled + max(sum(self.ready.values()) + len(self.limited), len(self.listed) - scheduled)
+        suspended = len(self.suspended) if self.cancels_suspended else 0
+        return suspended + scheduled + max(sum(self.ready.values()) + len(self.limited), len(self.listed) - scheduled)
 
 
-async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") -> PurgePlan:
+async def plan_purge(
+    clients: Clients, patterns: Sequence[str], name: str = "", *, suspended: bool = False
+) -> PurgePlan:
     """Find the pending tasks of the queues that match `patterns`. If `name` is given, their names must match it.
 
     Raises:
@@ -94,8 +102,9 @@ async def plan_purge(clients: Clients, patterns: Sequence[str], name: str = "") 
             raise ConfigError(f"no task queue matches {pattern!r}; run `fogactors queues --all` to list the queues")
 
     store = await clients.open_store()
-    plan = await plan_queued(await clients.open_bus(), store, queues, name)
-    return replace(plan, listed=await find_pending(store, queues, plan.at, name))
+    plan = await plan_queued(await clients.open_bus(), store, queues, name, suspended=suspended)
+    pending = await find_pending(store, queues, plan.at, name)
+    return replace(plan, listed={id_: task for id_, task in pending.items() if id_ not in plan.suspended})
 
 
 async def find_pending(store: Store, queues: Sequence[str], at: datetime, name: str = "") -> dict[str, TaskSummary]:
@@ -109,7 +118,9 @@ async def find_pending(store: Store, queues: Sequence[str], at: datetime, name: 
     return listed
 
 
-async def plan_queued(bus: Bus, store: Store, queues: Sequence[str], name: str = "") -> PurgePlan:
+async def plan_queued(
+    bus: Bus, store: Store, queues: Sequence[str], name: str = "", *, suspended: bool = False
+) -> PurgePlan:
     """Find the tasks in the given queues and their fair queues. Delayed and prefetched tasks are not included."""
     now = store.clock.now()
     ready = dict.fromkeys(queues, 0)
@@ -117,11 +128,12 @@ async def plan_queued(bus: Bus, store: Store, queues: Sequence[str], name: str =
         for queue in queues:
             ready[queue] = (await bus.inspect(queue)).ready
 
-    limited: dict[str, Entry] = {}
+    plan = PurgePlan(now, ready, limited={}, listed={}, cancels_suspended=suspended)
     async for entry in LimitStore(store).entries():
         if entry.queue in ready and fnmatchcase(entry.name, name or "*"):
-            limited[entry.id] = entry
-    return PurgePlan(now, ready, limited, listed={})
+            entries = plan.suspended if entry.suspension or entry.has_waited else plan.limited
+            entries[entry.id] = entry
+    return plan
 
 
 class Purge:
@@ -156,7 +168,10 @@ class Purge:
                 if count:
                     await self._drain(queue, count)
             await self._drain_fair_queues()
-            for batch in batched(list(self._remaining.values()), BATCH, strict=False):
+            tasks: list[TaskSummary | Entry] = list(self._remaining.values())
+            if self._plan.cancels_suspended and not self._plan.is_final:
+                tasks += self._plan.suspended.values()
+            for batch in batched(tasks, BATCH, strict=False):
                 async with anyio.create_task_group() as group:
                     for task in batch:
                         group.start_soon(self._cancel, task)
@@ -187,6 +202,8 @@ class Purge:
 
     async def _drain_fair_queues(self) -> None:
         entries = list(self._plan.limited.values())
+        if self._plan.is_final:  # No worker remains to settle a cancellation.
+            entries += self._plan.suspended.values()
         for batch in batched(entries, BATCH, strict=False):
             async with claim_waiting(self._store, batch) as claims:
                 await self._discard_all(claims)
@@ -245,7 +262,7 @@ class Purge:
         await delivery.ack()
         self.discarded += 1
 
-    async def _cancel(self, task: TaskSummary) -> None:
+    async def _cancel(self, task: TaskSummary | Entry) -> None:
         status = await self._tracker.where(task.id, wait_s=0)
         if status.is_finished or status.state == "running":
             return

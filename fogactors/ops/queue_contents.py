@@ -46,7 +46,8 @@ async def with_contents(report: Queues, store: Store, history: UnfinishedTasks, 
     now = store.clock.now()
 
     def correct() -> Queues:
-        due = [record for record in records if (record.state in _QUEUED or record.retry_at) and _due(record) <= now]
+        queued = [record for record in records if record.reported_state in _QUEUED or record.retry_at]
+        due = [record for record in queued if _due(record) <= now]
         waiting = [record for record in due if not record.is_cancelled(cancelled)]
         counts = Counter(record.queue for record in due) - Counter(record.queue for record in waiting)
         # The history may have tasks that have left their queue without a record.

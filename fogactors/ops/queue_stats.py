@@ -135,11 +135,13 @@ def _with_note(report: Queues, note: str) -> Queues:
 
 
 def _with_limited(queue: QueueState, limits: Sequence[LimitBacklog]) -> QueueState:
-    """Add a queue's tasks that are waiting in fair queues."""
+    """Add a queue's tasks that are suspended or waiting in fair queues."""
     own = [backlog for backlog in limits if backlog.queues.get(queue.name)]
     ages_s = [queue.oldest_s, *(backlog.oldest_s for backlog in own)]
     oldest_s = max((age_s for age_s in ages_s if age_s is not None), default=None)
-    return replace(queue, limited=sum(backlog.queues[queue.name] for backlog in own), oldest_s=oldest_s)
+    limited = sum(backlog.queues[queue.name] for backlog in own)
+    suspended = sum(backlog.suspended.get(queue.name, 0) for backlog in limits)
+    return replace(queue, limited=limited, suspended=suspended, oldest_s=oldest_s)
 
 
 def _selected(report: Queues, names: Sequence[str]) -> Queues:

@@ -37,6 +37,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
         ready: The number of messages that are waiting for a consumer.
         held: The number of messages that were delivered to consumers but are not yet settled.
         limited: The number of this queue's tasks that are waiting in fair queues, and are therefore not `ready`.
+        suspended: The number of this queue's tasks that wait for a time, a signal or a result. They are not queued.
         cancelled: The number of `ready` or `limited` tasks that have been cancelled, and that a worker will discard.
         delayed: The number of delayed messages that are due but are waiting for space in the queue.
         in_per_s: Messages received per second.
@@ -61,6 +62,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     consumers: int
     held: int | None = None
     limited: int = 0
+    suspended: int = 0
     cancelled: int = 0
     delayed: int = 0
     in_per_s: float | None = None
@@ -97,7 +99,8 @@ class QueueState(Struct, frozen=True, kw_only=True):
     @property
     def is_idle(self) -> bool:
         """Whether the queue is empty and has no traffic."""
-        return not (self.ready or self.limited or self.held or self.delayed or self.in_per_s or self.out_per_s)
+        has_tasks = self.ready or self.limited or self.suspended or self.held or self.delayed
+        return not (has_tasks or self.in_per_s or self.out_per_s)
 
     @property
     def is_feed(self) -> bool:

@@ -86,7 +86,7 @@ class Retirement:
         queues = await self._inspect(await self._find_queues())
 
         task_queues = [queue for queue in queues if self._has_tasks(queue)]
-        tasks = await plan_queued(bus, store, task_queues)
+        tasks = await plan_queued(bus, store, task_queues, suspended=True)
         if task_queues:  # Without queues, the search would match the tasks of all services.
             tasks = replace(tasks, listed=await find_pending(store, task_queues, tasks.at))
         return RetirementPlan(
@@ -220,10 +220,10 @@ class Retirement:
         bus = self._clients.bus
         store = self._clients.store
         queues = list(planned.ready)
-        plan = replace(await plan_queued(bus, store, queues), listed=planned.listed)
+        plan = replace(await plan_queued(bus, store, queues, suspended=True), listed=planned.listed)
         for _ in range(ROUNDS):
             await Purge(bus, store, replace(plan, is_final=True), self._clients.settings).run()
-            plan = await plan_queued(bus, store, queues)
+            plan = await plan_queued(bus, store, queues, suspended=True)
             if not plan.count:
                 return
         raise self._still_in_use()

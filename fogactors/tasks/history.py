@@ -44,7 +44,7 @@ DISK_SHARE: Final = 0.02
 """The fraction of its disk that the history of `fogactors up` may use by default."""
 
 SavedState = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskState]
-State = Literal[SavedState, "discarded"]
+State = Literal[SavedState, "waiting", "discarded"]
 
 
 class HistoryConfig(Struct, frozen=True, kw_only=True):
@@ -113,7 +113,9 @@ class Record(Struct, array_like=True, gc=False):
 
     @property
     def reported_state(self) -> State:
-        """The state to show to users."""
+        """The state to show to users. Old versions cannot decode `waiting`, so it is a requeue without a reason."""
+        if self.state == "handed_back" and self.error is None:
+            return "waiting"
         return "discarded" if self.is_discarded else self.state
 
     def is_cancelled(self, cancelled: Mapping[str, int]) -> bool:
@@ -133,6 +135,13 @@ _decode: Final = msgspec.msgpack.Decoder(list[Record]).decode
 def state_of(result: TaskResult) -> State:
     """Return the state to record for a result. A discarded task has a separate state, because it has not failed."""
     return "discarded" if result.code == "discarded" else result.state
+
+
+def _saved(state: State) -> SavedState:
+    """Return the state from which `Record.reported_state` derives this one."""
+    if state == "waiting":
+        return "handed_back"
+    return "expired" if state == "discarded" else state
 
 
 def _may_have_secrets(name: str, args: bytes, result: bytes) -> bool:
@@ -231,7 +240,7 @@ class HistoryWriter:
             parent=task.causation_id,
             traceparent=task.traceparent,
             worker=worker,
-            state="expired" if state == "discarded" else state,
+            state=_saved(state),
             at=at,
             started=started,
             value=result[:JSON_BYTES],

@@ -47,6 +47,7 @@ from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.kit import Fog
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
+from fogactors.testing.waits import SuspendedTasks
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Topology
 
@@ -209,9 +210,11 @@ async def fog(
             clock=clock,
             failures=failures,
             scheduler=scheduler,
+            suspended=SuspendedTasks(keyspace, clock),
             skips_delays=skip_delays,
             _runs=runs,
         )
+        system.suspended.readers.append(submitter.results)
         async with OwnedTaskGroup("test system") as skipper:
             if skip_delays:
                 skipper.start_soon(_skip_limit_waits, system)
@@ -278,16 +281,29 @@ async def _skip_limit_waits(system: Fog) -> None:
         change = system.broker.next_change()
         if not await stays_idle(change):
             continue
-        seconds = store.until_due_s(limits.READY)
-        if seconds > _SHORT_WAIT_S:
-            is_running = store.execute("EXISTS", limits.CLAIMS)
-            seconds = 0.0 if is_running else min(seconds, store.until_due_s(limits.DISMISSED), system.broker.idle_s())
+        seconds = _seconds_to_skip(system)
         if not store.execute("EXISTS", limits.TASKS):
             store.has_limited_tasks.clear()
         if 0 < seconds < math.inf:
             system.advance(seconds)
         with anyio.move_on_after(_POLL_S):
             await change.wait()
+
+
+def _seconds_to_skip(system: Fog) -> float:
+    """Return the time until the next event of the fair queues or the broker, or 0 if the clock must not skip to it."""
+    is_awaited = system.suspended.is_result_awaited()
+    seconds = system.store.until_due_s(limits.READY)
+    idle_s = 0.0 if system.store.execute("EXISTS", limits.CLAIMS) else system.broker.idle_s()
+    if not seconds or (seconds > _SHORT_WAIT_S and not idle_s):
+        return 0.0
+
+    forecast = system.suspended.forecast()
+    if seconds > _SHORT_WAIT_S:
+        seconds = min(seconds, forecast.due_s, idle_s)
+    if is_awaited and idle_s:
+        return min(seconds, forecast.signal_due_s)
+    return seconds if forecast.allows(seconds) else 0.0
 
 
 async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve: tuple[str, ...]) -> None:

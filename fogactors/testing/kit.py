@@ -13,7 +13,8 @@ To inject failures, use `system.fail_next(thumbnail, OSError("no space"))`, `sys
 
 Tests do not have to wait for delays. The system has its own `SkewedClock`, which controls broker delays, timestamps and
 deadlines. When the broker is idle (see `fogactors.embedded.broker.idle`), the clock jumps to the end of the next delay.
-A task scheduled for tomorrow therefore runs immediately, with the clock showing tomorrow's date.
+A task scheduled for tomorrow therefore runs immediately, with the clock showing tomorrow's date. The clock does not
+skip the timeout of a signal unless the test awaits a result (see `fogactors.testing.waits`).
 
 While any message is ready, in transit or being processed, time passes normally. Sleeps in tasks, time limits,
 supervisor pauses and waits in the test all use real time. The store also uses real time, because leases and heartbeats
@@ -21,7 +22,6 @@ are renewed in real time. Skipping a delay therefore never causes a result to ex
 limits, task idempotency keys and actor timers follow the system's clock.
 """
 
-import math
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -60,6 +60,7 @@ from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import Failures
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
+from fogactors.testing.waits import SuspendedTasks
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.monitoring import Load
@@ -86,6 +87,7 @@ class Fog:
         clock: The system's clock.
         failures: The pending failures injected by `fail_next`.
         scheduler: The scheduler that `run_schedules` uses.
+        suspended: The reader of the suspended tasks, which determine how far the clock may skip.
         skips_delays: The `skip_delays` argument of `fog`.
     """
 
@@ -99,6 +101,7 @@ class Fog:
     clock: SkewedClock
     failures: Failures
     scheduler: Scheduler
+    suspended: SuspendedTasks
     skips_delays: bool
     _runs: list[RunSubmitted]
 
@@ -310,8 +313,9 @@ class Fog:
     async def idle(self, timeout: Duration = 5.0) -> None:
         """Wait until all tasks, flows, events, calls and actor messages have been handled, including any they create.
 
-        Unless `skip_delays` is false, this includes retries, delayed tasks and rate-limited tasks. It does not include
-        schedules, actors' future timers, background jobs, or messages in a queue that has no consumer.
+        Unless `skip_delays` is false, this includes retries, sleeps, delayed tasks and rate-limited tasks. It does not
+        include tasks that wait for a signal, delays that would outlast that wait, schedules, actors' future timers,
+        background jobs, or messages in a queue that has no consumer.
 
         Args:
             timeout: The maximum wait in seconds of real time. Defaults to 5.
@@ -333,15 +337,18 @@ class Fog:
         """Describe the work that `idle` waits for."""
         work: list[str] = []
         idle_s = self.broker.idle_s()
-        if idle_s == 0 or (self.skips_delays and idle_s < math.inf):
+        forecast = self.suspended.forecast()
+        if idle_s == 0 or (self.skips_delays and forecast.allows(idle_s)):
             queues = [depth.name for depth in self.broker.depths().values() if depth.unsettled]
             work.append(f"messages are in progress in {', '.join(queues) or 'the broker'}")
         if self.skips_delays:
-            has_limited_tasks = self.store.execute("EXISTS", limits.TASKS)
+            has_limited_tasks = self.store.execute("HLEN", limits.TASKS) > forecast.suspended
         else:
             has_limited_tasks = self.store.execute("EXISTS", limits.CLAIMS) or not self.store.until_due_s(limits.READY)
         if has_limited_tasks:
             work.append("limited tasks have not finished")
+        if forecast.suspended and (forecast.due_s == 0 or (self.skips_delays and forecast.allows(forecast.due_s))):
+            work.append("suspended tasks are about to continue")
         if addresses := sorted(set(self.store.busy_actors(awaits=self.skips_delays))):
             work.append(f"actors have messages or unfinished tasks: {', '.join(addresses[:5])}")
         if self.store.until_next_timer_s() <= 0:

@@ -22,7 +22,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskResult
 
 _LOCK: Final = "fog:unique:lock:"
-_UNSERVED_S: Final = 0.5
+UNSERVED_S: Final = 0.5
 """The time in seconds after which a fair queue that is due is assumed to have no worker."""
 
 
@@ -171,7 +171,13 @@ class KitKeyspace(Keyspace):
     def until_due_s(self, *prefixes: str) -> float:
         """Return the time until a schedule of the fair queues with one of these prefixes is due. It may be infinite."""
         waits_s = [wait_s for name, wait_s in self._schedule_waits().items() if name.startswith(prefixes)]
-        return max(0.0, min((wait_s for wait_s in waits_s if wait_s > -_UNSERVED_S), default=math.inf))
+        return max(0.0, min((wait_s for wait_s in waits_s if wait_s > -UNSERVED_S), default=math.inf))
+
+    def dismissed_tasks(self) -> list[tuple[bytes, float]]:
+        """Return the ID of each dismissed or suspended task, and the time until it is due, which may be negative."""
+        now = self.database.now + self._skipped_s()
+        schedules = (self.database.collection("zset", name.encode()) for name in self.keys(f"{limits.DISMISSED}*"))
+        return [(task_id, due - now) for schedule in schedules for due, task_id in schedule.order]
 
     def _schedule_waits(self) -> dict[str, float]:
         """Return the time until each schedule of the fair queues is due."""

@@ -409,6 +409,7 @@ class LimitBacklog(Struct, kw_only=True, frozen=True):
         replaced: The total number of tasks that `keep_latest` has replaced.
         queues: The number of waiting tasks in each queue.
         keys: The largest keys, if the limit has any.
+        suspended: The number of suspended tasks in each queue. They are not `waiting`.
     """
 
     service: Text
@@ -426,6 +427,7 @@ class LimitBacklog(Struct, kw_only=True, frozen=True):
     is_fair: bool = False
     debounce_s: float | None = None
     paused_s: float | None = None
+    suspended: dict[Text, Count] = {}
 
 
 class ActorCounts(Struct, frozen=True):

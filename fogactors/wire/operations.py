@@ -83,6 +83,28 @@ class Cancellation:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
+class TaskStep:
+    """A step or a wait of a task, without its value.
+
+    Attributes:
+        name: The name that the task gave it.
+        kind: `step`, `sleep`, `signal` or `run`.
+        state: `pending`, `finished` (which includes a timeout or a failure), `abandoned` for a wait that the task no
+            longer needs, or `received` for a signal that has arrived before its wait.
+        since: When the wait started, in UTC, or `None`.
+        until: When the sleep ends or the signal times out, in UTC, or `None`.
+        child: The ID of the task or flow that the wait runs, or `None`.
+    """
+
+    name: str
+    kind: Literal["step", "sleep", "signal", "run"]
+    state: Literal["pending", "finished", "abandoned", "received"]
+    since: UTC | None = None
+    until: UTC | None = None
+    child: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
 class TaskStatus:
     """The status of a task. This class is a dataclass, so a FastAPI endpoint can return it.
 
@@ -90,7 +112,7 @@ class TaskStatus:
         task_id: The ID of the task.
         state: `scheduled`, `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`,
             `cancelled`, `expired` or `worker_lost`. `scheduled` means that the task was submitted with a delay that
-            has not elapsed. `waiting` means that the task is in a worker or a fair queue, and has not started.
+            has not elapsed. `waiting` means that the task is suspended, or is about to start in a worker or fair queue.
             The final state `result_expired` means that the task has finished, and that neither its result nor a
             readable record in the history remains.
         name: The name of the task, or an empty string if it is not known.
@@ -101,6 +123,7 @@ class TaskStatus:
         note: The description that the task reported with its progress, or the reason why it is waiting or cancelled.
         error: The type and message of the exception with which the task failed, or an empty string.
         due: When a `scheduled` task may start, in UTC. It is `None` in other states.
+        steps: Up to 100 of the task's waits and finished steps, starting with the pending waits.
     """
 
     task_id: str
@@ -113,6 +136,7 @@ class TaskStatus:
     note: str = ""
     error: str = ""
     due: UTC | None = None
+    steps: tuple[TaskStep, ...] = ()
 
     @property
     def is_finished(self) -> bool:

@@ -114,3 +114,9 @@ async def audit(event: Event) -> None: ...
 @shop.rpc
 async def quote(cents: int) -> int:
     return cents + 490
+
+
+@shop.task(name="shop.approve")
+async def approve(order: str, ctx: Context = Context()) -> int:
+    await ctx.sleep("cooling off", 0)
+    return await ctx.wait_for("discount", int, timeout=3600)

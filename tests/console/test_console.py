@@ -65,7 +65,7 @@ PAGES = (
     "/submit",
     "/job",
 )
-POSTS = ("/preview", "/job", "/letter", "/submit", "/limits")
+POSTS = ("/preview", "/job", "/letter", "/submit", "/limits", "/task")
 KEYS = (
     "id",
     "q",
@@ -306,6 +306,25 @@ async def test_lost_node_can_be_forgotten(up, operator):
         await operator.sees("/workers", "north lost Forget")
         assert "Done: 1 of 1." in await operator.act("forget-nodes", id="north")
         assert "north" not in [node.name for node in await store.nodes.read([])]
+
+
+async def test_signal_is_sent_from_the_page_of_a_suspended_task(up, operator):
+    [id_] = await up.submit(shop.approve, "a")
+    page = await operator.sees(f"/task?id={id_}", "suspended ")
+    assert page == Mentions("Send signal", "discount signal pending", "cooling off sleep finished")
+    await operator.sees("/tasks?state=waiting", id_)
+    await operator.sees("/queues", "1 suspended")
+    async with Visitor(up.url) as viewer:
+        await viewer.sign_in("vera", f"{TOKEN}!")
+        assert "Send signal" not in await viewer.sees(f"/task?id={id_}", "to send a signal")
+
+    form = {"id": id_, "name": "discount"}
+    for value, problem in [(EVIL, "must be JSON"), ('"many"', "does not match")]:
+        rejected = await operator.post("/task", data={**form, "arg.value": value})
+        assert_harmless(rejected)
+        assert (rejected.status_code, text_of(rejected)) == (400, Mentions(problem, "Send signal"))
+    await operator.post("/task", data={**form, "arg.value": "15"})
+    assert await operator.sees(f"/task?id={id_}", "Result 15") == Mentions("discount signal finished")
 
 
 async def test_override_can_be_set_and_removed(operator):

@@ -31,6 +31,7 @@ from fogactors.embedded.store.registry import local_store
 from fogactors.errors import BusUnavailable, ConfigError, FogError
 from fogactors.features.flows.model import END, FlowHead, FlowNode
 from fogactors.features.flows.store import FlowStore
+from fogactors.features.limits.store import Suspension
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
@@ -115,6 +116,16 @@ async def test_waiting_limited_tasks_move_in_order_and_running_ones_stay(service
         assert (moved.counts, moved.left, moved.held) == ({QUEUE: 3}, 0, 1)
         assert await holder.finish("0") == []
     assert await read(services, QUEUE, 3) == ["1", "2", "3"]
+
+
+async def test_suspended_task_moves(services):
+    await clear(services, QUEUE)
+    async with running(services) as up:
+        holder = Holder(up.store_client, queues=(QUEUE,))
+        await holder.add(entry(0, queue=QUEUE, suspension=Suspension(3600, "sleeping")), body=b"0")
+        moved = await up.move("queues")
+        assert (moved.counts, moved.left, moved.held) == ({QUEUE: 1}, 0, 0)
+    assert await read(services, QUEUE, 1) == ["0"]
 
 
 async def test_migration_is_blocked_while_flow_is_running(services):

@@ -6,7 +6,7 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors import Durable, Service, chain
+from fogactors import Context, Durable, Service, chain
 from fogactors.errors import StoreRejected
 from fogactors.features.limits.store import LimitStore
 from fogactors.ops import pending
@@ -78,6 +78,17 @@ async def test_removed_task_is_reported_wherever_it_waits():
         assert counts(report) == {("charge", "unknown_task"): places}
         assert report.stranded[0].fix == Mentions("aliases=['charge']")
         assert counts(await compare(release(name="bill", aliases=["charge"])[0])) == {}
+
+
+async def test_suspended_task_is_checked():
+    async def wait(ctx: Context = Context()) -> None:
+        await ctx.wait_for("go", timeout=3600)
+
+    shop, charge = release(wait)
+    async with running(shop, roles=("tier-executor",)) as compare:
+        await charge.submit()
+        report = await compare(release(name="bill")[0])
+        assert counts(report) == {("charge", "unknown_task"): {"suspended": 1}}
 
 
 @pytest.mark.parametrize("method", ["on_error", "on_finish"])

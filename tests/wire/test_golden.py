@@ -496,7 +496,7 @@ GOLDEN_JSON = {
     "limit-backlog": (
         b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5'
         b',"oldest_s":null,"keep_latest":null,"replaced":0,"queues":{},"keys":[],"is_fair":false'
-        b',"debounce_s":null,"paused_s":null}'
+        b',"debounce_s":null,"paused_s":null,"suspended":{}}'
     ),
     "store-memory": (
         b'{"used":5,"limit":10,"pressure":0.5,"kinds":{"flows":1},"limits":{"flows":4},'
@@ -736,10 +736,10 @@ GOLDEN_MSGPACK = {
         "0000a6776169745f73c0a87061757365645f73c0"
     ),
     "limit-backlog": (
-        "8fa773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
+        "de0010a773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
         "0000000000a777616974696e6703aa69735f7061727469616cc2a6776169745f73cb3ff8000000000000a86f6c646573"
         "745f73c0ab6b6565705f6c6174657374c0a87265706c6163656400a671756575657380a46b65797390"
-        "a769735f66616972c2aa6465626f756e63655f73c0a87061757365645f73c0"
+        "a769735f66616972c2aa6465626f756e63655f73c0a87061757365645f73c0a973757370656e64656480"
     ),
     "store-memory": (
         "89a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"

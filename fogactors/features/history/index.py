@@ -93,7 +93,7 @@ _COUNT: Final = f"""
 INSERT INTO totals
 SELECT CAST(at / :step AS INTEGER) * :step, name, ifnull(queue, ''), state, count(*),
     count(started), total(wait_s), ifnull(max(wait_s), 0), total(at - started), ifnull(max(at - started), 0)
-FROM attempts WHERE position > :after AND state NOT IN ('running', 'handed_back') AND id NOT GLOB '*{FLOW}'
+FROM attempts WHERE position > :after AND state NOT IN ('running', 'handed_back', 'waiting') AND id NOT GLOB '*{FLOW}'
 GROUP BY 1, 2, 3, 4
 {_OR_ADD}
 """

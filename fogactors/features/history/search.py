@@ -28,8 +28,9 @@ class TaskSummary:
     Attributes:
         id: The ID of the task, which you can pass to `Service.handle`.
         name: The name of the task.
-        state: `scheduled`, `queued`, `running`, `retrying`, `crashed`, `handed_back` (requeued by its worker), or a
-            final state: `succeeded`, `failed`, `cancelled`, `expired`, `worker_lost` or `discarded`.
+        state: `scheduled`, `queued`, `running`, `waiting` (suspended), `retrying`, `crashed`, `handed_back` (requeued
+            by its worker), or a final state: `succeeded`, `failed`, `cancelled`, `expired`, `worker_lost` or
+            `discarded`.
         attempt: The number of the latest attempt, starting at 1.
         run_s: The duration of that attempt in seconds, or `None` if it has not started.
         worker: The worker, as `node/tier`, or an empty string if no worker has reported the task.

@@ -32,6 +32,7 @@ class LimitState(Struct, frozen=True):
         overflows_until: The time until which some tasks may be in the broker, because they did not fit in the store.
         paused_until: The time until which a task has paused the limit.
         tasks: A JSON object with the `per` option of each task that uses the limit, by task name.
+        suspended: The number of suspended tasks in each queue.
     """
 
     at_once: int
@@ -46,6 +47,7 @@ class LimitState(Struct, frozen=True):
     debounce: float = 0.0
     turn: float = 0.0
     paused_until: float = 0.0
+    suspended: dict[str, int] = {}
 
 
 class KeyState(Struct, frozen=True):
@@ -81,7 +83,7 @@ class WaitingTasks(ResultHooks):
 
 
 async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
-    """Return the backlog of each limit that has waiting tasks, overflows or uses `keep_latest`, sorted by name."""
+    """Return the backlog of each limit that has waiting or suspended tasks, overflows or uses `keep_latest`."""
     now, fields, rows = await _BACKLOGS.run(store.transport, "read the backlogs of limits", durable=False)
     limits = _decode_limits(fields)
 
@@ -102,9 +104,10 @@ async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
             oldest_s=max((key.oldest_s for key in keys), default=None),
             paused_s=_rest_s(limit.paused_until, float(now)),
             queues=limit.queues,
+            suspended=limit.suspended,
             keys=tuple(key for key in keys[:REPORTED_KEYS] if key.key),
         )
-        if backlog.waiting or backlog.keep_latest or backlog.is_partial:
+        if backlog.waiting or backlog.suspended or backlog.keep_latest or backlog.is_partial:
             backlogs.append(backlog)
     return tuple(backlogs)
 

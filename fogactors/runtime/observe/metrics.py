@@ -4,6 +4,7 @@
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, get_args
 
@@ -12,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from fogactors.errors import ConfigError
+from fogactors.features.limits.store import WAITS
 from fogactors.roles.metrics.reports import ReceivedReport, Reports
 from fogactors.roles.metrics.tasks import BOUNDS_S
 from fogactors.runtime.observe.http import Handler, HttpServer
@@ -212,15 +214,22 @@ def _limits(reported: tuple[LimitBacklog, ...], evaluated: tuple[LimitBacklog, .
         "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=TASK
     )
     replaced = CounterMetricFamily("fogactors_limit_replaced_tasks", "Tasks that keep_latest replaced", labels=TASK)
+    suspended = GaugeMetricFamily(
+        "fogactors_suspended_tasks", "Tasks that are waiting for a time, a signal or a result", labels=("queue",)
+    )
+    for queue, count in sum((Counter(backlog.suspended) for backlog in reported), Counter[str]()).items():
+        suspended.add_metric((queue,), count)
     for backlog in reported:
         if backlog.keep_latest:
             replaced.add_metric((backlog.service, backlog.task), backlog.replaced)
     # A reaper's report lacks the tasks in stopped queues, and the evaluation lacks the limits that have no backlog.
     for backlog in {(backlog.service, backlog.task): backlog for backlog in (*reported, *evaluated)}.values():
+        if backlog.task == WAITS:  # It is not a limit, and its resumed tasks count toward their queue.
+            continue
         waiting.add_metric((backlog.service, backlog.task), backlog.waiting)
         if backlog.wait_s is not None:
             wait.add_metric((backlog.service, backlog.task), backlog.wait_s)
-    yield from (waiting, wait, replaced)
+    yield from (waiting, wait, replaced, suspended)
 
 
 def _store_memory(memory: StoreMemory) -> Iterator[Metric]:

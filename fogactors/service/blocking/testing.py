@@ -125,6 +125,7 @@ async def running_in_kit(
         stack.push_async_callback(internals.connection.release)
 
         async def with_client(client: DirectClient) -> Fog:
+            system.suspended.readers.append(client.submitter.results)
             return replace(system, submitter=client.submitter, bus=client.session.bus)
 
         yield await internals.connection.run(with_client)

@@ -36,6 +36,10 @@ class ResultHooks:
     async def status(self, task_id: str) -> TaskStatus | None:
         """Return the status of unfinished work that no executor reports."""
 
+    async def complete(self, status: TaskStatus) -> TaskStatus:
+        """Return a status with the details that the feature has about its task."""
+        return status
+
     async def generation(self, task_id: str) -> int:
         """Return the latest generation in which the feature has restarted a task, or 0 if it has not."""
         return 0

@@ -21,7 +21,7 @@ import anyio
 from anyio.abc import TaskGroup
 from msgspec import Raw
 
-from fogactors.errors import ResultExpired, ResultTimeout, StoreError, StoreUnavailable, SubmitterClosed, WireError
+from fogactors.errors import ResultTimeout, StoreError, StoreUnavailable, SubmitterClosed, WireError
 from fogactors.payloads.client import Payloads
 from fogactors.store import Store
 from fogactors.store.results import DONE, ResultsReady, holder_of
@@ -29,7 +29,7 @@ from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.foreign import ForeignChannels
 from fogactors.tasks.client.push import FIRST_READ_S, Push, Pushes
-from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.client.tracker import Tracker, expiry_error
 from fogactors.tasks.client.waiters import Waiter, Waiters
 from fogactors.tasks.define.handle import Handle
 from fogactors.tasks.slot import waiting
@@ -107,6 +107,11 @@ class ResultReader:
             return self._pushes.request(task)
         return None
 
+    @property
+    def waiters(self) -> list[Waiter]:
+        """The callers that are waiting for results."""
+        return list(self._waiters)
+
     def wake_all(self) -> None:
         """Make every waiter check the store again."""
         self._waiters.wake(self._waiters)
@@ -151,10 +156,7 @@ class ResultReader:
 
     async def peek(self, task_id: str) -> TaskResult | None:
         """Return a task's result, or `None` if it has not finished. Raises `ResultExpired` and `StoreError`."""
-        result = await self._tracker.result(task_id)
-        if result is None and await self._tracker.has_expired(task_id):
-            raise _expired(task_id)
-        return result
+        return await self._tracker.peek(task_id)
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`."""
@@ -206,7 +208,7 @@ class ResultReader:
                         if result is not None:
                             return result
                         if was_woken and await self._tracker.has_expired(task_id):
-                            raise _expired(task_id)
+                            raise expiry_error(task_id)
                 except StoreError as error:
                     self._diagnosis.note_error(error)
                 except WireError as error:
@@ -371,10 +373,3 @@ class _Diagnosis:
         if self._is_full or (self._has_flow_backpressure and FLOW in task_id):
             return FULL
         return ""
-
-
-def _expired(task_id: str) -> ResultExpired:
-    return ResultExpired(
-        f"{task_id} has finished, but its result has expired or was evicted; read it sooner, increase the task's "
-        "result_ttl, or check `fogactors status` for low memory or damage"
-    )

@@ -19,7 +19,7 @@ import msgspec
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, broadcast
-from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
+from fogactors.errors import BusError, ConfigError, ResultExpired, StoreError, StoreUnavailable, WireError
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import RESULT_PREFIX, holder_of
@@ -84,6 +84,13 @@ class Tracker:
     async def result(self, task_id: str) -> TaskResult | None:
         """Return a task's result, or `None` if there is none."""
         return await self._with_hooks(task_id, await self._store.result(task_id))
+
+    async def peek(self, task_id: str) -> TaskResult | None:
+        """Return a task's result, or `None` if it has not finished. Raises `ResultExpired` and `StoreError`."""
+        result = await self.result(task_id)
+        if result is None and await self.has_expired(task_id):
+            raise expiry_error(task_id)
+        return result
 
     async def _with_hooks(self, task_id: str, result: TaskResult | None) -> TaskResult | None:
         for hooks in self._hooks:
@@ -183,7 +190,9 @@ class Tracker:
             BusError: The store cannot be read, and the executors cannot be reached.
         """
         try:
-            return await self._read_status(task_id, wait_s)
+            status = await self._read_status(task_id, wait_s)
+            for hooks in self._hooks:
+                status = await hooks.complete(status)
         except (StoreError, WireError, ConfigError) as error:
             held = await self.ask_workers("where", task_id, wait_s)
             if held is not None:
@@ -195,6 +204,7 @@ class Tracker:
             raise kind(
                 f"no executor reported task {task_id}, and its status cannot be read from the store: {error}"
             ) from error
+        return status
 
     async def _read_status(self, task_id: str, wait_s: float) -> TaskStatus:
         """Poll the store for a task's status, because executors report new tasks only after a delay."""
@@ -328,6 +338,14 @@ async def has_expired(store: Store, hooks: Sequence[ResultHooks], task_id: str) 
         return False
     generation = await _latest_generation(hooks, task_id)
     return generation == 0 or bool(await store.expired([task_id], generation))
+
+
+def expiry_error(task_id: str) -> ResultExpired:
+    """Return the error for a task that has finished, but has no result."""
+    return ResultExpired(
+        f"{task_id} has finished, but its result has expired or was evicted; read it sooner, increase the task's "
+        "result_ttl, or check `fogactors status` for low memory or damage"
+    )
 
 
 async def _latest_generation(hooks: Sequence[ResultHooks], task_id: str) -> int:

@@ -330,6 +330,7 @@ class Settler:
         poll_s = min(max(outcome.delay_s, MIN_STEP_S), backoff_for_hops(held.task.hops))
         await self._requeue_copy(held, poll_s, crashes=0, unknown_s=0, first_step=held.task.first_step)
         self._emit(TaskSuspended(**self._event_fields(held), note=outcome.note))
+        self._add_history(held, "waiting")
 
     async def _settle_crash(self, held: HeldTask, error: str) -> None:
         await _report(held, ErrorInfo(type=ChildCrashed.__name__, message=error), "worker_lost", is_final=False)

@@ -64,7 +64,17 @@ FULL = NodeMetrics(
         store_memory=StoreMemory(
             used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, has_flow_backpressure=True
         ),
-        limits=(LimitBacklog(service="shop", task="mail", waiting=12, wait_s=720.0, keep_latest=1, replaced=3),),
+        limits=(
+            LimitBacklog(
+                service="shop",
+                task="mail",
+                waiting=12,
+                suspended={"work.shop": 4},
+                wait_s=720.0,
+                keep_latest=1,
+                replaced=3,
+            ),
+        ),
         nodes=(
             NodeState(
                 name="north", at=AT, is_lost=True, round_trip_s=0.1, uplink=UplinkReport(size=9, overflowed_at=AT)
@@ -151,6 +161,7 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
         ("fogactors_uplink_overflow_timestamp_seconds", "north"): AT.timestamp(),
         ("fogactors_limit_waiting_tasks", "shop", "mail"): 12,
         ("fogactors_limit_wait_seconds", "shop", "mail"): 720,
+        ("fogactors_suspended_tasks", "work.shop"): 4,
         ("fogactors_limit_replaced_tasks_total", "shop", "mail"): 3,
         ("fogactors_store_used_bytes",): 5,
         ("fogactors_store_limit_bytes",): 10,

@@ -22,6 +22,7 @@ OPERATIONS = {
     "flow": "Submit a flow",
     "result": "`handle.result`",
     "cancel": "`handle.cancel`",
+    "signal": "`handle.signal`",
     "tell": "`tell`",
     "ask": "`ask`",
     "query": "`ask` with a query",
@@ -29,9 +30,10 @@ OPERATIONS = {
     "call": "Call a remote function",
     "limits": "The methods of `limits`",
     "step": "`ctx.step`",
+    "wait": "`ctx.sleep`, `ctx.wait_for` and `ctx.run`",
     "progress": "`ctx.progress`",
 }
-WITHOUT_FILES = ("cancel", "limits", "progress")
+WITHOUT_FILES = ("cancel", "signal", "limits", "progress")
 
 COLUMNS = {
     "Client or handler": ("client", "handler", "function"),
@@ -56,8 +58,10 @@ EFFECTS = {
     "query": _REQUEST,
     "call": _REQUEST,
     "cancel": _REQUEST,
+    "signal": (Effect.YES, Effect.YES, Effect.ERROR, Effect.ERROR, Effect.ERROR),
     "limits": (Effect.YES, Effect.NOT_IN_PROCESS, Effect.ERROR, Effect.ERROR, Effect.ERROR),
     "step": _OF_TASK,
+    "wait": (Effect.ERROR, Effect.YES, Effect.ERROR, Effect.ERROR, Effect.ERROR),
     "progress": _OF_TASK,
 }
 

@@ -25,6 +25,7 @@ from fogactors import (
     Retry,
     Service,
     UsageError,
+    WaitTimeout,
     chain,
     query,
 )
@@ -51,7 +52,7 @@ class Value(Struct):
 
 
 class Cell(Struct, frozen=True):
-    """An operation in a context. `task_id` identifies the task that `result` and `cancel` apply to."""
+    """An operation in a context. `task_id` identifies the task that `result`, `cancel` and `signal` apply to."""
 
     context: str
     operation: str
@@ -119,6 +120,10 @@ class Target:
         async def identity(value: Value) -> Value:
             return value
 
+        @self.service.task(name="listen")
+        async def listen(ctx: Context = Context()) -> Value:
+            return receive(await ctx.wait_for("value", Value, timeout=WAIT_S))
+
         @self.service.task(name="limited", per="tenant")
         async def limited(tenant: str) -> None: ...
 
@@ -136,6 +141,7 @@ class Target:
                 return value.reply()
 
         self.identity = identity
+        self.listen = listen
         self.actor = Receiver
 
 
@@ -162,11 +168,18 @@ async def operate(cell: Cell, ctx: Context) -> object:
         ctx.progress(0.5, cell.name)
         await wait_for(f"{cell.name}.may-finish")
 
+    async def wait() -> Value:
+        await ctx.sleep("sleep", POLL_S)
+        with suppress(WaitTimeout):
+            await ctx.wait_for("signal", timeout=POLL_S)
+        return await ctx.run("run", target.task.call(value))
+
     operations = {
         "submit": lambda: target.task.submit(value),
         "flow": lambda: chain(target.identity.call(value), target.task).submit(),
         "result": lambda: service.handle(cell.task_id).result(WAIT_S, returns=Value),
         "cancel": lambda: service.handle(cell.task_id).cancel(),
+        "signal": lambda: service.handle(cell.task_id).signal("value", value),
         "tell": lambda: actor.tell(target.actor.receive, value),
         "ask": lambda: actor.ask(target.actor.receive, value),
         "query": lambda: actor.ask(target.actor.peek, value),
@@ -174,6 +187,7 @@ async def operate(cell: Cell, ctx: Context) -> object:
         "call": lambda: target.function.call(value),
         "limits": lambda: service.limits.cancel(tenant=cell.name),
         "step": lambda: ctx.step("receive", receive, value),
+        "wait": wait,
         "progress": report_progress,
     }
     return await operations[cell.operation]()
@@ -190,11 +204,18 @@ def operate_blocking(cell: Cell, ctx: Context) -> object:
         while not recorded(f"{cell.name}.may-finish"):
             time.sleep(POLL_S)
 
+    def wait() -> Value:
+        ctx.blocking_sleep("sleep", POLL_S)
+        with suppress(WaitTimeout):
+            ctx.blocking_wait_for("signal", timeout=POLL_S)
+        return ctx.blocking_run("run", target.task.call(value))
+
     operations = {
         "submit": lambda: service.submit(target.task, value),
         "flow": lambda: service.submit(chain(target.identity.call(value), target.task)),
         "result": lambda: service.handle(cell.task_id).result(WAIT_S, returns=Value),
         "cancel": lambda: service.handle(cell.task_id).cancel(),
+        "signal": lambda: service.handle(cell.task_id).signal("value", value),
         "tell": lambda: actor.tell(target.actor.receive, value),
         "ask": lambda: actor.ask(target.actor.receive, value),
         "query": lambda: actor.ask(target.actor.peek, value),
@@ -202,6 +223,7 @@ def operate_blocking(cell: Cell, ctx: Context) -> object:
         "call": lambda: service.call(target.function, value),
         "limits": lambda: service.limits.cancel(tenant=cell.name),
         "step": lambda: ctx.blocking_step("receive", receive, value),
+        "wait": wait,
         "progress": report_progress,
     }
     return operations[cell.operation]()
@@ -331,6 +353,9 @@ async def observe(cell: Cell) -> Observation:
     elif cell.operation == "cancel":
         handle = await target.task.options(delay_s=3600).submit(cell.value())
         cell = replace(cell, task_id=handle.id)
+    elif cell.operation == "signal":
+        handle = await target.listen.submit()
+        cell = replace(cell, task_id=handle.id)
 
     await perform(cell)
     observation = json.decode(await wait_for(f"{cell.name}.observed"), type=Observation)
@@ -343,6 +368,9 @@ async def observe(cell: Cell) -> Observation:
     elif cell.operation == "cancel":
         outcome = await target.service.handle(cell.task_id).outcome(WAIT_S)
         observation.returned = outcome.state
+    elif cell.operation == "signal":
+        reply = await target.service.handle(cell.task_id).result(WAIT_S, returns=Value)
+        observation.returned = reply.read()
     elif cell.operation in ONE_WAY:
         await wait_for(f"{cell.name}.received")
     return observation
