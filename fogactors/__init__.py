@@ -14,6 +14,7 @@ lazy from fogactors.errors import (
     ConfigError,
     FogError,
     IdempotencyConflict,
+    InvalidCursor,
     MailboxFull,
     MessageTooLarge,
     NoSuchService,
@@ -28,6 +29,7 @@ lazy from fogactors.errors import (
     StepsLost,
     StoreFull,
     StoreUnavailable,
+    StreamLost,
     TaskArgumentError,
     TaskCancelled,
     TaskExpired,
@@ -75,6 +77,7 @@ lazy from fogactors.tasks.define.middleware import (
 )
 lazy from fogactors.tasks.define.resources import Resource, use
 lazy from fogactors.tasks.define.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip, Throttled
+lazy from fogactors.tasks.define.stream import StreamItem, StreamRestart
 lazy from fogactors.tasks.define.task import AsyncTaskDef, PartialCall, SyncTaskDef, TaskCall, TaskDef
 lazy from fogactors.tasks.run.process.setup import preload
 lazy from fogactors.tasks.run.release_files import release_file
@@ -117,6 +120,8 @@ __all__ = [
     "LimitOverride",
     "Skip",
     "Throttled",
+    "StreamItem",
+    "StreamRestart",
     "TaskCall",
     "PartialCall",
     "TaskDef",
@@ -171,6 +176,7 @@ __all__ = [
     "ConfigError",
     "FogError",
     "IdempotencyConflict",
+    "InvalidCursor",
     "MailboxFull",
     "MessageTooLarge",
     "PayloadLost",
@@ -183,6 +189,7 @@ __all__ = [
     "SoftTimeLimitExceeded",
     "StoreFull",
     "StoreUnavailable",
+    "StreamLost",
     "TaskArgumentError",
     "TaskCancelled",
     "TaskExpired",

@@ -324,6 +324,14 @@ class StepsLost(TaskError):
     """The store has lost the steps of a suspended task. A replay of its dead letter runs the lost steps again."""
 
 
+class StreamLost(TaskError):
+    """The store does not have the rest of a task's stream."""
+
+
+class InvalidCursor(TaskError, ValueError):
+    """A value is not a cursor of the stream that is being read."""
+
+
 class NoTierFits(TaskError):
     """No tier meets the task's resource requirements."""
 

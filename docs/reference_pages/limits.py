@@ -133,6 +133,17 @@ LIMITS = {
             percent(source("features.steps.store:TASK_SHARE")),
             "The step raises `TaskResultError`.",
         ),
+        Limit("Item of a stream", size(source("tasks.define.task:MAX_ITEM_BYTES")), "The task fails."),
+        Limit(
+            "Stream of one task, including the overhead of each item",
+            size(source("features.streams.writer:MAX_STREAM_BYTES")),
+            "The task fails.",
+        ),
+        Limit(
+            "Stream of one task, as a share of the store's memory",
+            percent(source("features.streams.store:STREAM_SHARE")),
+            "The task fails.",
+        ),
         Limit("Progress note", characters(source("tasks.define.context:NOTE_LIMIT")), "The note is truncated."),
         Limit(
             "Recorded error message", characters(source("wire.exceptions:MESSAGE_LIMIT")), "The message is truncated."

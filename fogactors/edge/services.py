@@ -22,6 +22,7 @@ from fogactors.runtime.config.settings import Settings
 from fogactors.service.client.base import RelayClient
 from fogactors.service.nodes import Node
 from fogactors.store import Store
+from fogactors.tasks.define.stream import StreamPage
 from fogactors.tasks.requests import CENTER
 from fogactors.tasks.run.interception import relayed
 from fogactors.wire.calls import from_json
@@ -84,6 +85,9 @@ class SiteClient(RelayClient, LocalClient):
 
     async def signal(self, task_id: str, name: str, value: bytes) -> None:
         raise self.rejection("send a signal to its tasks")
+
+    async def read_stream(self, task_id: str, run: str, number: int, timeout: float) -> StreamPage:
+        raise self.rejection("read the streams of its tasks")
 
     # -- flows
 

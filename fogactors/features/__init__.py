@@ -4,6 +4,7 @@
 |---|---|
 | `messaging` | Events and remote calls |
 | `steps` | `Context.step`, which stores a task's intermediate results |
+| `streams` | The items of generator tasks |
 | `deadletters` | The index of dead letters, and their replay |
 | `flows` | `chain`, `gather` and `on_error` |
 | `limits` | Concurrency limits, rate limits and unique tasks |

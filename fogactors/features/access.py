@@ -11,6 +11,7 @@ from fogactors.features.limits.store import LIMIT_GRANTS
 from fogactors.features.limits.unique_store import UNIQUE_GRANTS
 from fogactors.features.schedules.store import SCHEDULE_GRANTS
 from fogactors.features.steps.store import STEP_GRANTS
+from fogactors.features.streams.store import STREAM_GRANTS
 from fogactors.payloads.index import PAYLOAD_GRANTS
 from fogactors.wire.access import GRANTS, AccessRole, User
 
@@ -23,6 +24,7 @@ REDIS_GRANTS: Final = (
     UNIQUE_GRANTS,
     SCHEDULE_GRANTS,
     STEP_GRANTS,
+    STREAM_GRANTS,
     PAYLOAD_GRANTS,
 )
 """The Redis permissions that the features add to those in `fogactors.wire.access`."""

@@ -9,6 +9,7 @@ from fogactors.features.limits.hooks import LimitHooks
 from fogactors.features.limits.unique import UniqueHooks
 from fogactors.features.schedules.hooks import StuckRuns
 from fogactors.features.steps.hooks import StepHooks
+from fogactors.features.streams.hooks import StreamHooks
 from fogactors.tasks.executor.submissions import Submissions
 from fogactors.tasks.executor.transfers import Downloads
 
@@ -18,6 +19,7 @@ EXECUTOR_HOOKS: Final = (
     LimitHooks,
     UniqueHooks,
     StepHooks,
+    StreamHooks,
     StuckRuns,
     Submissions,
 )

@@ -62,6 +62,7 @@ def copy_plan(
         "keys of unfinished unique tasks": (copier.copy_key, read("KEYS", "fog:unique:*")),
         "schedules": (copier.copy_schedule, read("KEYS", "fog:schedule:state:*")),
         "tasks with steps": (copier.copy_key, read("KEYS", "fog:steps:*")),
+        "streams": (copier.copy_key, read("KEYS", "fog:stream:*")),
         "services with placements": (copier.copy_set, read("KEYS", f"{PLACEMENTS}*")),
         "actors": (copier.copy_actor, copier.actors.addresses),
         "actor replies": (copier.copy_key, read("KEYS", f"{PREFIX}reply:*")),

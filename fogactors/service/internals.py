@@ -43,6 +43,7 @@ lazy from fogactors.service.client.turn import TurnClient
 lazy from fogactors.service.link import open_link
 lazy from fogactors.service.rpc import RemoteFunction
 lazy from fogactors.service.service import Service
+lazy from fogactors.tasks.define.stream import StreamPage
 lazy from fogactors.tasks.define.task import RelayTarget
 lazy from fogactors.tasks.run.process.frames import ServiceOperation
 lazy from fogactors.wire.messages import TaskResult
@@ -240,6 +241,10 @@ class ServiceInternals:
     async def signal(self, task_id: str, name: str, value: bytes) -> None:
         """Send a signal to a task. See `Handle.signal`."""
         await self.send(lambda client: client.signal(task_id, name, value))
+
+    async def read_stream(self, task_id: str, run: str, number: int, timeout: float) -> StreamPage:
+        """Wait for the next items of a task's stream. See `Handle.stream`."""
+        return await self.use(lambda client: client.read_stream(task_id, run, number, timeout))
 
     async def fetch(self, value: Raw) -> object:
         """Download the payloads of a result, and return an object that keeps them in the cache."""

@@ -36,6 +36,8 @@ DONE: Final = "fog:done:"
 """The prefix of the channels on which results are announced. See `notification_of`."""
 PUSHED: Final = ".pushed"
 """The suffix of the channel that announces pushed results to other clients, without notifying the submitter again."""
+CHANGED: Final = "+"
+"""The suffix of the token that announces a change to an unfinished task, such as an item of its stream."""
 SMALL_BYTES: Final = 2048
 """The maximum size in bytes of a result that is included in its notification."""
 CANCELLED: Final = "fog:cancelled"
@@ -327,6 +329,12 @@ def _is_discarded(result: TaskResult) -> bool:
 def done_channel(task_id: str) -> str:
     """Return the channel on which a task's result is announced."""
     return DONE + notification_of(task_id)[0]
+
+
+def change_notification(task_id: str) -> str:
+    """Return the channel and the payload that wake the watchers of a task, separated by a space."""
+    channel, token = notification_of(task_id)
+    return f"{DONE}{channel} {json.encode(ResultsReady([token + CHANGED])).decode()}"
 
 
 def _notifications(results: Sequence[TaskResult]) -> list[str | bytes]:

@@ -83,7 +83,7 @@ class FailingRegistry(Registry):
             raise_next(name)
             return fn(*args, **kwargs)
 
-        failing.fn = in_loop if definition.mode == "async" else in_thread
+        failing.fn = in_loop if definition.mode == "async" and not definition.is_generator else in_thread
         return failing
 
 

@@ -154,7 +154,7 @@ _EVICT: Final = (
     "~fog:budget:evictable +zadd +zrange +zrem",
     "~fog:budget:lead +get +set",
     "~fog:flow:due +zcard",
-    "~fog:result:* ~fog:attempt:* ~fog:steps:* ~fog:flow:* +pttl +unlink",
+    "~fog:result:* ~fog:attempt:* ~fog:steps:* ~fog:stream:* ~fog:flow:* +pttl +unlink",
 )
 _RECORD: Final = (
     # Recording a result also appends to the history.

@@ -49,17 +49,19 @@ class Function:
         fn: The callable.
         subject: The prefix for error messages, such as `task app.shrink`. Defaults to the function's name.
         error: The exception class to raise for an invalid definition.
+        may_yield: Whether the callable may be a generator function.
 
     Attributes:
         name: The function's qualified name, for error messages.
         is_async: Whether the function runs in the event loop instead of a thread. A synchronous function may return a
             coroutine, for example if it is a lambda that wraps an async function. That coroutine is awaited in the
             event loop.
+        is_generator: Whether the function is a generator, synchronous or not.
         parameters: The parameters by name.
         allows_files: Whether `typed` accepts `File`. Set it to `False` if values are sent without their payloads.
 
     Raises:
-        ConfigError: `fn` is not callable or is a generator function. The `error` argument sets the exception class.
+        ConfigError: `fn` is not callable or must not be a generator. The `error` argument sets the exception class.
     """
 
     __slots__ = (
@@ -69,13 +71,21 @@ class Function:
         "allows_files",
         "fn",
         "is_async",
+        "is_generator",
         "name",
         "parameters",
         "returns",
         "subject",
     )
 
-    def __init__(self, fn: Callable[..., Any], subject: str = "", error: type[ConfigError] = ConfigError) -> None:
+    def __init__(
+        self,
+        fn: Callable[..., Any],
+        subject: str = "",
+        error: type[ConfigError] = ConfigError,
+        *,
+        may_yield: bool = False,
+    ) -> None:
         filled: set[str] = set()
         called: Any = fn
         while isinstance(called, partial):
@@ -87,11 +97,12 @@ class Function:
         self.fn = fn
         self.name: str = getattr(called, "__qualname__", repr(called))
         self.subject = subject or self.name
-        self.is_async = inspect.iscoroutinefunction(called)
+        self.is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
+        self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
         self.allows_files = True
         self._error = error
 
-        if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
+        if self.is_generator and not may_yield:
             raise self.definition_error("generator functions are not supported; return the values as a list")
         try:
             signature = read_signature(fn)

@@ -4,6 +4,7 @@ This code must read the data of every release. Add to it, but do not rename its 
 """
 
 import asyncio
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 from fogactors import Context, Durable, Event, File, FlowFailure, RetryPolicy, Service, TaskFailure, query
@@ -56,6 +57,10 @@ def build(*, is_resumed: bool) -> SimpleNamespace:
         if not is_resumed:
             raise ValueError("retry")
         return drawn
+
+    @shop.task(name="streamed")
+    async def streamed() -> AsyncIterator[str]:
+        yield "item"
 
     @shop.task(name="limited", at_once=1, rate="10/s", per="key", cpu=0.1)
     async def limited(key: str) -> str:

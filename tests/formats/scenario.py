@@ -74,6 +74,7 @@ async def _finish_work(app: SimpleNamespace) -> dict[str, str]:
         once,
         failed_flow,
         await app.echo.options(id="id-succeeded").submit("succeeded"),
+        await app.streamed.options(id="id-streamed").submit(),
         await app.broken.options(id="id-failed").submit("failed"),
         await app.copy.options(id="id-copied").submit(File.from_bytes(PHOTO, "cat 1.jpg")),
     ):

@@ -16,6 +16,8 @@ from fogactors import (
     Handle,
     Outcome,
     Service,
+    StreamItem,
+    StreamRestart,
     TaskFailure,
     chain,
     gather,
@@ -198,6 +200,28 @@ class Survey(Durable):
     @query
     async def count(self) -> int:
         return 0
+
+
+@shop.task
+async def tokens(prompt: str) -> AsyncIterator[str]:
+    yield prompt
+
+
+@shop.task(process=True)
+def numbers() -> Iterator[int]:
+    yield 1
+
+
+async def use_streams(plain: Handle[int]) -> None:
+    handle = await tokens.submit("a")
+    assert_type(await handle.result(timeout=1), None)
+    async for item in handle.stream():
+        assert_type(item, StreamItem[str] | StreamRestart)
+        _ = item.value  # refused
+    for number in shop.blocking.submit(numbers).stream():
+        assert_type(number, StreamItem[int] | StreamRestart)
+    assert_type(await anext(shop.handle("a").stream(yields=bytes)), StreamItem[bytes] | StreamRestart)
+    plain.stream()  # refused
 
 
 async def use_queries() -> None:

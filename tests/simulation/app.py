@@ -6,7 +6,7 @@ a task and to an actor's method, and changes the type of an event.
 
 import asyncio
 import zlib
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -40,6 +40,7 @@ FAIR_RUN_S = 0.3
 PAUSE_S = 2.0
 RATE_PER_S = 4
 SLEEP_S = 1.0
+STREAM_ITEMS = 8
 TICK_S = 2
 TIMER_S = 3
 
@@ -221,6 +222,17 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     @task(retry=retry)
     async def flaky(job: str, seconds: float, failures: int, ctx: Context = Context()) -> int:
         return await sleep("flaky", job, seconds, ctx, failures)
+
+    @task(retry=retry)
+    async def streamed(
+        job: str, seconds: float, failures: int, ctx: Context = Context()
+    ) -> AsyncIterator[tuple[int, int]]:
+        with history.running("streamed", job, ctx.id, ctx.attempt) as run:
+            for index in range(STREAM_ITEMS):
+                if index == STREAM_ITEMS // 2 and ctx.attempt <= failures:
+                    raise PlannedFailure
+                yield run.number, index
+                await asyncio.sleep(seconds / STREAM_ITEMS)
 
     @task(retry=retry)
     async def stepped(job: str, seconds: float, ctx: Context = Context()) -> int:

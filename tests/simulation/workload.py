@@ -20,11 +20,29 @@ from typing import Any
 from msgspec import json
 from sqlalchemy.orm import Session
 
-from fogactors import File, Handle, chain, gather
-from fogactors.errors import FlowNotResumable, FogError, ResultExpired, SignalRejected
+from fogactors import File, Handle, StreamRestart, chain, gather
+from fogactors.errors import (
+    FlowNotResumable,
+    FogError,
+    ResultExpired,
+    SignalRejected,
+    StreamLost,
+    TaskFailed,
+    WorkerLost,
+)
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import PRIORITIES, DeadLetter, TaskResult
-from tests.simulation.app import AT_ONCE, ATTEMPTS, DEBOUNCE_MAX_S, DEBOUNCE_S, PAUSE_S, SITE, SLEEP_S, TIMER_S
+from tests.simulation.app import (
+    AT_ONCE,
+    ATTEMPTS,
+    DEBOUNCE_MAX_S,
+    DEBOUNCE_S,
+    PAUSE_S,
+    SITE,
+    SLEEP_S,
+    STREAM_ITEMS,
+    TIMER_S,
+)
 from tests.simulation.history import Run
 from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use, was_frozen
 from tests.simulation.system import System
@@ -387,6 +405,55 @@ class CancelledWorkflow(Workflow):
         self.require(self.result.state == "cancelled", Guarantee.FINISHES, self.outcome)
         has_finished = any(run.returned and run.stopped > self.finished + 60 for run in self.runs("plain"))
         self.require(not has_finished, Guarantee.CANCEL_CHILD, "its task finished")
+
+
+class StreamedTask(PlainTask):
+    """A generator that yields its run and an index. Its reader reconnects at random, and after any error."""
+
+    attempts = ATTEMPTS
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        self.failures = self.rng.choice((0, 0, 1, ATTEMPTS))
+        return self.app.streamed.submit(self.job, self.seconds, self.failures)
+
+    async def wait(self) -> None:
+        self.items: list[tuple[int, int]] = []
+        self.cursor = None
+        self.is_complete = False
+        while not await retry(self.read):  # noqa: ASYNC110
+            await asyncio.sleep(self.rng.choice((0, 0.3)))
+        await super().wait()
+
+    async def read(self) -> bool:
+        """Read some items, and return whether the stream has ended."""
+        try:
+            async for item in self.handle.stream(after=self.cursor, timeout=30):
+                self.cursor = item.cursor
+                if isinstance(item, StreamRestart):
+                    self.items = []
+                else:
+                    self.receive(*item.value)
+                if self.rng.random() < 0.1:
+                    return False
+            self.is_complete = True
+        except (TaskFailed, WorkerLost, StreamLost) as error:
+            self.log(f"the stream raised {error!r}")
+        return True
+
+    def receive(self, run: int, index: int) -> None:
+        detail = f"{(run, index)} follows {self.items}"
+        self.require(all(run == earlier for earlier, _ in self.items), Guarantee.STREAM_RESTART, detail)
+        self.require(index == len(self.items), Guarantee.STREAM_ORDER, detail)
+        self.items.append((run, index))
+
+    def check_outcome(self) -> None:
+        expected = "succeeded null" if self.failures < ATTEMPTS else "failed PlannedFailure"
+        self.require(self.outcome == expected, Guarantee.FINISHES, self.outcome)
+        detail = f"{self.outcome}, but the stream ended with {self.items}"
+        self.require(self.is_complete == (self.failures < ATTEMPTS), Guarantee.STREAM_END, detail)
+        if self.is_complete:
+            returned = [[(run.number, index) for index in range(STREAM_ITEMS)] for run in self.runs() if run.returned]
+            self.require(self.items in returned, Guarantee.STREAM_END, detail)
 
 
 class LimitedTask(PlainTask):
@@ -1225,6 +1292,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "tasks": (PlainTask, CollectedTask, DelayedTask, TaskWithDeadline),
     "retries": (RetriedTask,),
     "steps": (TaskWithStep, Workflow, Workflow, CancelledWorkflow),
+    "streams": (StreamedTask,),
     "flows": (Flow, ResumedFlow),
     "limits": (
         *(LimitedTask, PacedTask, FairlyLimitedTask, FairlyPacedTask) * 2,

@@ -35,6 +35,7 @@ from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.limits.waiting import WaitingStore
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
+from fogactors.features.streams.store import StreamStore
 from fogactors.payloads.index import Holder, PayloadIndex, Shortage, StoredCopy
 from fogactors.payloads.references import Reference
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
@@ -111,6 +112,9 @@ name, task, flow = one("a", "é b"), one("a-1", "é-2"), one(FLOW)
 small, count, seconds = one(0, 1, 2), one(10, 1, 2), one(60, 2, 0.5)
 date = small.map(lambda days: AT + timedelta(days=days, microseconds=1))
 value = one(b"1", b'{"a":[null,1.5,"\\u00e9"]}', b"9" * 400, b"1e999", b"[" * 600 + b"]" * 600).map(Raw)
+
+
+generator = st.builds(TaskMessage, id=task, name=one("n"), created=one(AT), generation=one(0, 1))
 
 
 def results(ids, *states):
@@ -323,6 +327,22 @@ FEATURES = [
         call("read_clock"),
     ],
     [
+        call(
+            "streams.append",
+            generator,
+            name,
+            small,
+            st.lists(one(b"1", '"é"'.encode()), max_size=3),
+            size=one(100, 9000),
+            may_claim=one(False, True),
+            completion=one(None, None, "succeeded"),
+            result_ttl_s=seconds,
+        ),
+        call("streams.read", task, name, small),
+        call("streams.close", generator, seconds),
+        call("record", results(task, "failed")),
+    ],
+    [
         call("unique.claim", name, task, seconds, seconds | one(0), holder=task | one(""), now=one(0, 2)),
         call("unique.confirm", name, task, seconds, one(0, 1.5)),
         call("unique.renew", name, task, one(0, 1), seconds, seconds | one(0), may_acquire=st.booleans()),
@@ -510,6 +530,7 @@ def add_features(store: Store) -> None:
     store.unique = UniqueStore(store)
     store.pending = PendingStore(store.transport)
     store.steps = StepStore(store)
+    store.streams = StreamStore(store)
     store.payloads = PayloadIndex(store)
     store.schedules = ScheduleStore(store)
     store.dlq = DeadLetterIndex(store)

@@ -97,6 +97,7 @@ ALLOWED = {
         EVICTORS: "pttl unlink",
         PURGERS: "hdel hget pexpire pttl",
     },
+    "fog:stream:a": {EXECUTORS: "hdel hmget hset pexpire", SUBMITTERS: "hmget", EVICTORS: "pttl unlink"},
     "fog:payload:index": {TRANSFERRERS: TRANSFER, "dlq-reaper": "hdel smembers unlink zrange zrank"},
     "fog:payload:shortages": {
         TRANSFERRERS: f"{TRANSFER} publish",

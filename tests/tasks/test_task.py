@@ -201,11 +201,11 @@ def test_options_method_returns_a_copy_of_the_task() -> None:
 async def coroutine() -> None: ...
 
 
-def generator() -> Any:
+def generator() -> int:
     yield 1
 
 
-async def async_generator() -> Any:
+async def async_generator() -> int:
     yield 1
 
 

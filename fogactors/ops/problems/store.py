@@ -23,7 +23,10 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
         "submissions with a new key are rejected, and events are deduplicated only within each process",
         "set a shorter unique_s on the most frequent tasks, lower [store] idempotency_ttl_s",
     ),
-    "steps": ("tasks are requeued at their first step", "replay or purge dead letters"),
+    "steps": (
+        "tasks are requeued at their first step, and generator tasks do not start",
+        "replay or purge dead letters",
+    ),
     "held_results": (
         "unread results may expire before tasks read them",
         "read results sooner, use a flow to collect many results, replay or purge dead letters",

@@ -1,11 +1,22 @@
 """Synchronous handles for submitted tasks and flows."""
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+)
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self, overload
 
 from fogactors.service.blocking.loop import check_thread
 from fogactors.tasks.client.prefetch import Prefetcher, prefetch
 from fogactors.tasks.define import handle as tasks
+from fogactors.tasks.define.stream import STREAM_TIMEOUT_S, Cursor, StreamItem, StreamRestart
 from fogactors.util.durations import Duration
 from fogactors.util.forks import Process, current_process
 from fogactors.util.hints import CeleryMethod
@@ -61,6 +72,8 @@ class BlockingHandle[R](str):
 
     @overload
     def result[T](self: BlockingHandle[Work[T]], timeout: Duration) -> T: ...
+    @overload
+    def result(self: BlockingHandle[AsyncIterator[Any]] | BlockingHandle[Iterator[Any]], timeout: Duration) -> None: ...
     @overload
     def result(self, timeout: Duration) -> R: ...
     @overload
@@ -119,6 +132,40 @@ class BlockingHandle[R](str):
 
         while (status := self._ask(next_status)) is not None:
             yield status
+
+    @overload
+    def stream[T](
+        self: BlockingHandle[AsyncIterable[T]], *, after: str | None = None, timeout: Duration = ...
+    ) -> Generator[StreamItem[T] | StreamRestart]: ...
+    @overload
+    def stream[T](
+        self: BlockingHandle[Iterable[T]], *, after: str | None = None, timeout: Duration = ...
+    ) -> Generator[StreamItem[T] | StreamRestart]: ...
+    @overload
+    def stream[T](
+        self, *, after: str | None = None, timeout: Duration = ..., yields: type[T]
+    ) -> Generator[StreamItem[T] | StreamRestart]: ...
+    def stream(
+        self, *, after: str | None = None, timeout: Duration = STREAM_TIMEOUT_S, yields: Any = None
+    ) -> Generator[StreamItem[Any] | StreamRestart]:
+        """Iterate over the items of a generator task, in order, until the task finishes.
+
+        Args:
+            after: The `cursor` of the last item that was received. By default, the stream is read from its start.
+            timeout: The maximum time to wait for each item, in seconds. Defaults to five minutes.
+            yields: The type to decode the values as. Defaults to the task's annotation, if it is known.
+
+        Returns:
+            An iterator that yields a `StreamItem` for each value, and a `StreamRestart` before each further run.
+
+        Raises:
+            TaskFailed: The task has failed. See `fogactors.Handle.stream` for other errors.
+        """
+        return self._stream(tasks.start_stream(self._handle, after), timeout, yields)
+
+    def _stream(self, cursor: Cursor, timeout: Duration, yields: Any) -> Generator[StreamItem[Any] | StreamRestart]:
+        while page := self._ask(lambda handle: tasks.next_page(handle, cursor, timeout)):
+            yield from cursor.advance(page, partial(tasks.decode_item, self._handle, yields))
 
     def signal(self, name: str, value: object = None) -> None:
         """Send a value to the task's `Context.wait_for` with the same name.

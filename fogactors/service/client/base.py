@@ -18,6 +18,7 @@ lazy from fogactors.features.limits.manage import KnownLimit, LimitClient
 lazy from fogactors.features.schedules.manage import ScheduleClient
 lazy from fogactors.service.nodes import Node
 lazy from fogactors.tasks.define.handle import Handle
+lazy from fogactors.tasks.define.stream import StreamPage
 lazy from fogactors.tasks.define.task import TaskCall
 lazy from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 lazy from fogactors.wire.operations import (
@@ -84,6 +85,10 @@ class Client:
     async def signal(self, task_id: str, name: str, value: bytes) -> None:
         """Send a signal, whose value is JSON. See `Handle.signal`."""
         raise self.rejection("send a signal")
+
+    async def read_stream(self, task_id: str, run: str, number: int, timeout: float) -> StreamPage:
+        """Wait up to `timeout` seconds for the items that follow item `number` of a run. See `Handle.stream`."""
+        raise self.rejection("read a stream")
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return a subset of these tasks' stored results. This is an optimization; callers `wait` for the rest."""

@@ -20,6 +20,7 @@ from fogactors.payloads.values import shrink_and_pin
 from fogactors.service.client.base import Client, RelayClient, checked_id
 from fogactors.tasks.define.handle import Handle
 from fogactors.tasks.define.middleware import Outgoing, installed
+from fogactors.tasks.define.stream import StreamPage
 from fogactors.tasks.define.task import TaskCall
 from fogactors.tasks.run.interception import Sending, relayed, sending, submit_in_worker
 from fogactors.tasks.run.process.channel import channel
@@ -28,6 +29,7 @@ from fogactors.tasks.run.process.frames import (
     PeekResult,
     ReadActor,
     ReadFlowResults,
+    ReadStream,
     RelayedCall,
     RelayedError,
     ReserveFlow,
@@ -196,6 +198,14 @@ class ChildClient(RelayClient):
     async def signal(self, task_id: str, name: str, value: bytes) -> None:
         await self._request(SendSignal(checked_id(task_id), name, value))
 
+    async def read_stream(self, task_id: str, run: str, number: int, timeout: float) -> StreamPage:
+        deadline = loop_time() + timeout
+        while True:
+            wait_s = max(0.0, min(deadline - loop_time(), WAIT_S))
+            page = await self._request(ReadStream(checked_id(task_id), run, number, wait_s), StreamPage)
+            if page.run or page.result is not None or wait_s < WAIT_S:
+                return page
+
     async def fetch(self, value: Raw) -> None:
         references = b"".join(reference.encode() for reference in find_references(value))
         await self._request(FetchPayloads(references))
@@ -291,7 +301,7 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
         case ReserveRow():
             await client.upload("", Raw(b""))  # This raises an error if the task may not use an outbox.
             return new_row_id()
-        case WaitForTask() | PeekResult() | SendSignal() | FetchPayloads() | CancelRequest() | Where():
+        case WaitForTask() | PeekResult() | SendSignal() | ReadStream() | FetchPayloads() | CancelRequest() | Where():
             return await _use_handle(operation, client)
         case ReserveFlow():
             return await client.new_flow_id()
@@ -308,7 +318,8 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
 
 
 async def _use_handle(
-    operation: WaitForTask | PeekResult | SendSignal | FetchPayloads | CancelRequest | Where, client: Client
+    operation: WaitForTask | PeekResult | SendSignal | ReadStream | FetchPayloads | CancelRequest | Where,
+    client: Client,
 ) -> object:
     match operation:
         case WaitForTask():
@@ -317,6 +328,8 @@ async def _use_handle(
             return await client.peek(operation.task_id)
         case SendSignal():
             return await client.signal(operation.task_id, operation.name, operation.value)
+        case ReadStream():
+            return await client.read_stream(operation.task_id, operation.run, operation.number, operation.timeout_s)
         case FetchPayloads():
             return await client.fetch(Raw(operation.references))
         case CancelRequest():

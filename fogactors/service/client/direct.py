@@ -54,7 +54,9 @@ lazy from fogactors.features.history.search import TaskSearch, TaskSummary
 lazy from fogactors.features.limits.manage import KnownLimit, LimitClient
 lazy from fogactors.features.schedules.manage import ScheduleClient
 lazy from fogactors.features.steps.signals import send_signal
+lazy from fogactors.features.streams.reader import StreamReader
 lazy from fogactors.runtime.config.settings import Settings
+lazy from fogactors.tasks.define.stream import StreamPage
 lazy from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 
 # A dataclass resolves the names in its annotations, but not those in an alias, so these imports stay lazy.
@@ -125,6 +127,13 @@ class DirectClient(Client):
 
     async def signal(self, task_id: str, name: str, value: bytes) -> None:
         await send_signal(self.store, self.peek, task_id, name, value)
+
+    @cached_property
+    def _streams(self) -> StreamReader:
+        return StreamReader(self.store, self.submitter.results)
+
+    async def read_stream(self, task_id: str, run: str, number: int, timeout: float) -> StreamPage:
+        return await self._streams.read(task_id, run, number, timeout)
 
     async def upload(self, task_id: str, args: Raw) -> None:
         await self.payloads.store_references(args, Holder(task_id))

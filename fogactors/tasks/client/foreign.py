@@ -89,6 +89,7 @@ class ForeignChannels:
 
     async def _catch_up(self) -> None:
         """Wake the waiters whose results were announced before the subscription started."""
+        self._waiters.wake(waiter for waiter in self._waiters if waiter.is_watcher)
         waiters = deque(self._waiters, maxlen=CATCH_UP_SIZE)
         with suppress(StoreError):  # The poll retries, and reports the error.
             finished = set(await self._store.finished([waiter.task_id for waiter in waiters]))

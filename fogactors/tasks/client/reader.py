@@ -14,7 +14,7 @@ A result is always stored. It reaches its caller in one of four ways:
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import Any, Final
 
 import anyio
@@ -98,6 +98,7 @@ class ResultReader:
         self._is_closed = True
         for waiter in self._waiters:
             waiter.scope.cancel()
+        self._waiters.wake(waiter for waiter in self._waiters if waiter.is_watcher)
         await self._tracker.close()
 
     def expect(self, task: TaskMessage, *, has_new_id: bool) -> Push | None:
@@ -158,6 +159,20 @@ class ResultReader:
         """Return a task's result, or `None` if it has not finished. Raises `ResultExpired` and `StoreError`."""
         return await self._tracker.peek(task_id)
 
+    def watch(self, task_id: str) -> AbstractContextManager[Waiter]:
+        """Register a waiter that the task's result or a `change_notification` wakes. See `wait_for_change`."""
+        self._check.require_supported()
+        self._listen_for(task_id)
+        return self._waiters.add(task_id, anyio.CancelScope(), is_watcher=True)
+
+    async def wait_for_change(self, waiter: Waiter, deadline: float) -> None:
+        """Wait for a notification, the next poll or a deadline on the event loop's clock. Raises `SubmitterClosed`."""
+        rest_s = deadline - loop_time()
+        if rest_s > 0 and not self._is_closed:
+            await self._waiters.sleep(waiter, min(rest_s, self._timings.result_poll_s))
+        if self._is_closed:
+            raise self._no_result(waiter.task_id, 0, "")
+
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`."""
         with suppress(StoreError, WireError), RequestTimeout(self._store.round_trip.extend(OPTIONAL_REQUEST_S)):
@@ -184,13 +199,7 @@ class ResultReader:
 
     async def _wait(self, task_id: str, timeout_s: float) -> TaskResult:
         """Read a task's result, and read it again whenever a notification or a poll wakes the waiter."""
-        self._note_wait()
-        channel, token = notification_of(task_id)
-        if channel == self._channel:
-            self._needs_own_channel.set()
-        else:
-            self._foreign.add(channel)
-
+        token = self._listen_for(task_id)
         scope = anyio.move_on_after(0 if self._is_closed else timeout_s)
         decode_error = ""
         was_woken = False
@@ -219,6 +228,16 @@ class ResultReader:
                 await self._waiters.sleep(waiter)
                 was_woken = True
         raise self._no_result(task_id, timeout_s, decode_error)
+
+    def _listen_for(self, task_id: str) -> str:
+        """Subscribe to a task's channel if necessary, and return its token."""
+        self._note_wait()
+        channel, token = notification_of(task_id)
+        if channel == self._channel:
+            self._needs_own_channel.set()
+        else:
+            self._foreign.add(channel)
+        return token
 
     def _note_wait(self) -> None:
         """Record that a caller is waiting, and so will probably also wait for the next task."""

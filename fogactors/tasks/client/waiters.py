@@ -9,6 +9,7 @@ from itertools import islice
 import anyio
 from msgspec import Struct, field
 
+from fogactors.store.results import CHANGED
 from fogactors.wire.ids import notification_of
 
 
@@ -17,12 +18,14 @@ class Waiter(Struct, eq=False):
 
     Attributes:
         scope: The scope that enforces the caller's timeout.
+        is_watcher: Whether the caller also waits for changes before the result.
         is_checked: Whether a poll has checked that the result has not already expired.
         finds: The number of polls that have found the result.
     """
 
     task_id: str
     scope: anyio.CancelScope
+    is_watcher: bool = False
     is_checked: bool = False
     finds: int = 0
     woken: asyncio.Event = field(default_factory=asyncio.Event)
@@ -44,9 +47,9 @@ class Waiters:
         return bool(self._by_token)
 
     @contextmanager
-    def add(self, task_id: str, scope: anyio.CancelScope) -> Generator[Waiter]:
+    def add(self, task_id: str, scope: anyio.CancelScope, *, is_watcher: bool = False) -> Generator[Waiter]:
         """Register a waiter for the duration of the `with` block."""
-        waiter = Waiter(task_id, scope)
+        waiter = Waiter(task_id, scope, is_watcher)
         _, token = notification_of(task_id)
         waiters = self._by_token.setdefault(token, {})
         waiters[waiter] = None
@@ -81,7 +84,11 @@ class Waiters:
     def notify(self, tokens: Iterable[str]) -> None:
         """Wake the waiters for the tokens in a notification."""
         for token in tokens:
-            self.wake(self._by_token.get(token, ()))
+            if token.endswith(CHANGED):
+                waiters = self._by_token.get(token.removesuffix(CHANGED), ())
+                self.wake(waiter for waiter in waiters if waiter.is_watcher)
+            else:
+                self.wake(self._by_token.get(token, ()))
 
     def next_to_poll(self, limit: int) -> list[Waiter]:
         """Return up to `limit` sleeping waiters. Successive calls cycle through all sleeping waiters."""

@@ -187,7 +187,7 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., 
     common = {key: value for key, value in options.items() if key in CommonOptions.__optional_keys__}
     settings = with_options(name, TaskOptions(), cpu=options.get("cpu"), **common)
 
-    function = Function(fn, f"task {name}", TaskDefinitionError)
+    function = Function(fn, f"task {name}", TaskDefinitionError, may_yield=True)
     is_anonymous = not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"
     if is_anonymous and options.get("name") is None:
         raise function.definition_error("the callable has no name; specify one with @task(name=...)")

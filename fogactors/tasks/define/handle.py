@@ -1,7 +1,8 @@
 """The handle used to get a submitted task's result, check its status or cancel it."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, overload
 
 from msgspec import Raw
@@ -9,6 +10,7 @@ from msgspec import Raw
 from fogactors.errors import (
     ResultTimeout,
     SignalRejected,
+    StreamLost,
     TaskCancelled,
     TaskExpired,
     TaskFailed,
@@ -21,6 +23,7 @@ from fogactors.errors import (
 from fogactors.payloads.references import has_references
 from fogactors.payloads.values import decode_value
 from fogactors.tasks import slot
+from fogactors.tasks.define.stream import STREAM_TIMEOUT_S, Cursor, StreamItem, StreamPage, StreamRestart
 from fogactors.tasks.define.unawaited import must_await
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
@@ -151,6 +154,8 @@ class Handle[R](str):
     @overload
     async def result[T](self: Handle[Work[T]], timeout: Duration) -> T: ...
     @overload
+    async def result(self: Handle[AsyncIterator[Any]] | Handle[Iterator[Any]], timeout: Duration) -> None: ...
+    @overload
     async def result(self, timeout: Duration) -> R: ...
     @overload
     async def result[T](self, timeout: Duration, *, returns: type[T]) -> T: ...
@@ -261,6 +266,55 @@ class Handle[R](str):
             with suppress(ResultTimeout):  # Unlike a sleep, this returns as soon as the task finishes.
                 await self.outcome(POLL_S)
 
+    @overload
+    def stream[T](
+        self: Handle[AsyncIterable[T]], *, after: str | None = None, timeout: Duration = ...
+    ) -> AsyncGenerator[StreamItem[T] | StreamRestart]: ...
+    @overload
+    def stream[T](
+        self: Handle[Iterable[T]], *, after: str | None = None, timeout: Duration = ...
+    ) -> AsyncGenerator[StreamItem[T] | StreamRestart]: ...
+    @overload
+    def stream[T](
+        self, *, after: str | None = None, timeout: Duration = ..., yields: type[T]
+    ) -> AsyncGenerator[StreamItem[T] | StreamRestart]: ...
+    def stream(
+        self, *, after: str | None = None, timeout: Duration = STREAM_TIMEOUT_S, yields: Any = None
+    ) -> AsyncGenerator[StreamItem[Any] | StreamRestart]:
+        """Iterate over the items of a generator task, in order, until the task finishes.
+
+        If the task runs again, its items start over, and a `StreamRestart` precedes them::
+
+            async for item in handle.stream():
+                text = "" if isinstance(item, StreamRestart) else text + item.value
+
+        If the task does not succeed, the iteration raises the same error as `result`, after the last item.
+
+        Args:
+            after: The `cursor` of the last item that was received. By default, the stream is read from its start.
+            timeout: The maximum time to wait for each item, in seconds. Defaults to five minutes.
+            yields: The type to decode the values as. Defaults to the task's annotation, if it is known.
+
+        Returns:
+            An iterator that yields a `StreamItem` for each value, and a `StreamRestart` before each further run.
+
+        Raises:
+            InvalidCursor: `after` is not a cursor. This call checks its format, before the iteration starts.
+            StreamLost: The store does not have the rest of the stream.
+            ResultTimeout: No item arrived within the timeout, or the store was unreachable for that long.
+            ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
+            WireError: A value does not match the expected type.
+            UsageError: The task is not a generator, or streams cannot be read in this context.
+        """
+        return self._stream(start_stream(self, after), timeout, yields)
+
+    async def _stream(
+        self, cursor: Cursor, timeout: Duration, yields: Any
+    ) -> AsyncGenerator[StreamItem[Any] | StreamRestart]:
+        while page := await next_page(self, cursor, timeout):
+            for item in cursor.advance(page, partial(decode_item, self, yields)):
+                yield item
+
     @must_await("service.blocking.handle(id).signal(...)")
     async def signal(self, name: str, value: object = None) -> None:
         """Send a value to the task's `Context.wait_for` with the same name.
@@ -304,6 +358,44 @@ class Handle[R](str):
         """
         result_ttl = self._task.settings.result_ttl if self._task else None
         return await self._client.cancel(self.id, name=self.name, result_ttl=result_ttl)
+
+
+def start_stream(handle: Handle[Any], after: str | None) -> Cursor:
+    """Check the arguments of `Handle.stream`, and return the position at which it starts."""
+    task = handle._task  # pyright: ignore[reportPrivateUsage]
+    if task is not None and not task.is_generator:
+        raise UsageError(f"task {task.name} has no stream, because it is not a generator; use result() instead")
+    return Cursor.parse(after)
+
+
+async def next_page(handle: Handle[Any], cursor: Cursor, timeout: Duration) -> StreamPage | None:
+    """Wait for the next items of a stream. Return `None` at its end, or raise the errors of `Handle.stream`."""
+    read = getattr(handle._client, "read_stream", None)  # pyright: ignore[reportPrivateUsage]
+    if read is None:
+        raise UsageError(f"the stream of {handle} cannot be read through this handle; use service.handle(id).stream()")
+    timeout_s = to_seconds(timeout)
+    page: StreamPage = await read(handle.id, cursor.run, cursor.number, timeout_s)
+    if page.run:
+        return page
+    if page.result is not None:
+        handle._is_read = True  # pyright: ignore[reportPrivateUsage]
+        _value(page.result)
+        return None
+    if page.is_missing:
+        raise StreamLost(f"the store has no stream for {handle}, and the task has not restored it in {timeout_s:g} s")
+    cause = page.problem or "the task may still run; pass the last cursor as `after` to continue"
+    raise ResultTimeout(f"no item from {handle} within {timeout_s:g} s; {cause}")
+
+
+def decode_item(handle: Handle[Any], yields: Any, item: bytes) -> Any:
+    """Decode an item as `yields`, or by default as the task's annotation. Raises `WireError`."""
+    task = handle._task  # pyright: ignore[reportPrivateUsage]
+    if yields is None:
+        yields = task.yields if task else Any
+    try:
+        return decode_value(Raw(item), yields)
+    except BAD_VALUE as error:
+        raise WireError(f"an item of {handle} does not match the expected type: {reason(error)}") from error
 
 
 def use_prefetched(handle: Handle[Any], result: TaskResult, returns: Any) -> Any:

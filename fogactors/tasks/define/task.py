@@ -1,7 +1,17 @@
 """A task definition, which encodes its arguments and decodes its result, and the calls that are made from it."""
 
 import copy
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from functools import cache, cached_property
 from types import UnionType
 from typing import (
@@ -47,6 +57,8 @@ Decoded = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of a call."""
 Mode = Literal["async", "thread", "process"]
 """The execution mode of a task: the event loop, a thread or a child process."""
+MAX_ITEM_BYTES: Final = 1 << 18
+_GENERATOR_TYPES: Final = (AsyncGenerator, AsyncIterator, AsyncIterable, Generator, Iterator, Iterable)
 
 
 class RelayTarget(Protocol):
@@ -113,6 +125,8 @@ class TaskDef[**P, R]:
     """If true, an interrupted attempt fails permanently. This applies only to messages that have a `submission`."""
     contexts: Mapping[str, type[AttemptContext]] = {}
     """The class of each parameter that receives the attempt's context, by parameter name."""
+    is_generator = False
+    """Whether the function yields a stream of items. Its result is then `None`."""
     _args_shape: Any = dict
     """The type used to check that the JSON arguments are well-formed."""
     _returns_flow: Callable[[], bool] = staticmethod(lambda: False)
@@ -140,6 +154,9 @@ class TaskDef[**P, R]:
         self._uses = function.pop_injected(Use)
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: _result_type(function))
+        self.is_generator = function.is_generator
+        self._item = Decoder(function, lambda: _item_type(function))
+        self._check_offload()
         self._returns_flow = cache(lambda: _may_return_work(function))
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
         self.__name__: str = getattr(self.fn, "__name__", function.name)
@@ -365,7 +382,14 @@ class TaskDef[**P, R]:
         check_option_names("options()", options, SubmitOptions.__optional_keys__)
         derived = copy.copy(self)
         derived.settings = with_options(self.name, self.settings, **options)
+        derived._check_offload()
         return derived
+
+    def _check_offload(self) -> None:
+        if self.is_generator and self.settings.offload:
+            raise TaskDefinitionError(
+                f"task {self.name}: a generator cannot have offload=True, because a site cannot read a central stream"
+            )
 
     def validate(self) -> None:
         """Resolve the function's type annotations. Raises `TaskDefinitionError` if they are invalid.
@@ -375,6 +399,8 @@ class TaskDef[**P, R]:
         """
         self._arguments.validate()
         self._result.validate()
+        if self.is_generator:
+            self._item.validate()
 
     @property
     def parameters(self) -> Mapping[str, Parameter]:
@@ -507,6 +533,29 @@ class TaskDef[**P, R]:
         except BAD_VALUE as error:
             raise WireError(f"task {self.name}: the result does not match the return annotation: {error}") from error
 
+    def encode_item(self, value: object) -> bytes:
+        """Encode an item of a generator as JSON. Raises `TaskResultError`.
+
+        :meta private:
+        """
+        try:
+            item = self._item.encode_result(value)
+        except Exception as error:  # Encoding may call the value's methods, which can raise any exception.
+            raise TaskResultError(f"a yielded item cannot be stored: {reason(error)}") from error
+        if len(item) > MAX_ITEM_BYTES or has_references(item):
+            raise TaskResultError(
+                f"an item must not contain files or exceed {MAX_ITEM_BYTES >> 10} KiB; yield its location instead"
+            )
+        return item
+
+    @property
+    def yields(self) -> Any:
+        """The type of the items of a generator.
+
+        :meta private:
+        """
+        return self._item.validate() if self.is_generator else Any
+
 
 class Work[R]:
     """A task call or a flow. If a step returns `Work`, that work replaces the step and provides the step's result."""
@@ -532,7 +581,19 @@ def contains_handle(hint: Any) -> bool:
     return any(map(contains_handle, get_args(hint)))
 
 
+def _item_type(function: Function) -> Any:
+    if not function.is_generator:
+        return Any
+    hint = function.hint(function.returns)
+    if hint is not Any and (get_origin(hint) or hint) not in _GENERATOR_TYPES:
+        kind = "AsyncIterator" if function.is_async else "Iterator"
+        raise function.definition_error(f"the function is a generator, so annotate it as {kind}[<the type of an item>]")
+    return function.typed("an item", next(iter(get_args(hint)), Any))
+
+
 def _result_type(function: Function) -> Any:
+    if function.is_generator:
+        return type(None)
     hint = _unwrap_work(function.hint(function.returns))
     if contains_handle(hint):
         return Any

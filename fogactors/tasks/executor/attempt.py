@@ -61,6 +61,7 @@ from fogactors.tasks.executor.outcomes import (
     Suspended,
 )
 from fogactors.tasks.executor.transfers import ResultUploader
+from fogactors.tasks.run.generators import current_sink, exhaust, exhaust_blocking
 from fogactors.tasks.run.interception import NO_RETRIES, Interceptor, intercept
 from fogactors.tasks.run.invoke import TimeLimits, invoke
 from fogactors.tasks.run.process.frames import DeliveryInfo, Done, Failed, Mismatched
@@ -103,6 +104,9 @@ async def _bind(task: TaskMessage, definition: TaskDef[..., Any]) -> Callable[[]
     else:
         args, kwargs = definition.bind(task)
 
+    if definition.is_generator:
+        run = exhaust if definition.mode == "async" else exhaust_blocking
+        return partial(run, definition, partial(definition.fn, *args, **kwargs), current_sink.get().add)
     if definition.mode == "thread" and definition.returns_flow:
         return partial(_outlined, definition, *args, **kwargs)
     return partial(definition.fn, *args, **kwargs)
@@ -158,6 +162,9 @@ class Attempt:
         if slot.directory.path is not None and not held.stuck_threads:
             # The upload may need the space. The cache has links to the files that the task has returned.
             await close_directory(slot.directory)
+        for hooks in held.hooks:
+            if isinstance(outcome, Succeeded):
+                outcome = await hooks.succeeded(held, outcome) or outcome
         if isinstance(outcome, Succeeded) and self.uploader.is_needed(outcome.value):
             return await self._upload(held, slot, outcome.value)
         return outcome

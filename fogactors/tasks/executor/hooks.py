@@ -12,7 +12,7 @@ from fogactors.tasks.define.registry import Registry
 from fogactors.tasks.define.task import Outline, TaskDef
 from fogactors.tasks.define.tiers import Tiers
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.outcomes import AttemptOutcome, Outcome
+from fogactors.tasks.executor.outcomes import AttemptOutcome, Outcome, Succeeded
 from fogactors.tasks.history import HistoryWriter
 from fogactors.wire.messages import TaskMessage
 lazy from fogactors.tasks.executor.crashes import CrashCounter
@@ -94,6 +94,9 @@ class ExecutorHooks:
 
     def enter(self, held: HeldTask) -> None:
         """Set the context variables that the task's function needs."""
+
+    async def succeeded(self, held: HeldTask, outcome: Succeeded) -> AttemptOutcome | None:
+        """Store anything that must precede the result of a successful attempt, or return a different outcome."""
 
     async def stuck(self, held: HeldTask) -> None:
         """Handle an attempt that has finished while one of its threads is still running."""

@@ -21,6 +21,7 @@ OPERATIONS = {
     "submit": "Submit a task",
     "flow": "Submit a flow",
     "result": "`handle.result`",
+    "stream": "`handle.stream`",
     "cancel": "`handle.cancel`",
     "signal": "`handle.signal`",
     "tell": "`tell`",
@@ -33,7 +34,7 @@ OPERATIONS = {
     "wait": "`ctx.sleep`, `ctx.wait_for` and `ctx.run`",
     "progress": "`ctx.progress`",
 }
-WITHOUT_FILES = ("cancel", "signal", "limits", "progress")
+WITHOUT_FILES = ("stream", "cancel", "signal", "limits", "progress")
 
 COLUMNS = {
     "Client or handler": ("client", "handler", "function"),
@@ -54,6 +55,7 @@ EFFECTS = {
     "tell": _ONE_WAY,
     "publish": _ONE_WAY,
     "result": _WAIT,
+    "stream": (Effect.YES, Effect.YES, Effect.ERROR, Effect.ERROR, Effect.ERROR),
     "ask": _WAIT,
     "query": _REQUEST,
     "call": _REQUEST,

@@ -7,6 +7,7 @@ import asyncio
 import os
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -52,7 +53,7 @@ class Value(Struct):
 
 
 class Cell(Struct, frozen=True):
-    """An operation in a context. `task_id` identifies the task that `result`, `cancel` and `signal` apply to."""
+    """An operation in a context. `task_id` identifies the task that the operations of a handle apply to."""
 
     context: str
     operation: str
@@ -124,6 +125,10 @@ class Target:
         async def listen(ctx: Context = Context()) -> Value:
             return receive(await ctx.wait_for("value", Value, timeout=WAIT_S))
 
+        @self.service.task(name="echo")
+        def echo(value: Value) -> Iterator[Value]:
+            yield receive(value)
+
         @self.service.task(name="limited", per="tenant")
         async def limited(tenant: str) -> None: ...
 
@@ -142,6 +147,7 @@ class Target:
 
         self.identity = identity
         self.listen = listen
+        self.echo = echo
         self.actor = Receiver
 
 
@@ -174,10 +180,14 @@ async def operate(cell: Cell, ctx: Context) -> object:
             await ctx.wait_for("signal", timeout=POLL_S)
         return await ctx.run("run", target.task.call(value))
 
+    async def read_stream() -> Value:
+        return [item.value async for item in service.handle(cell.task_id).stream(yields=Value)].pop()
+
     operations = {
         "submit": lambda: target.task.submit(value),
         "flow": lambda: chain(target.identity.call(value), target.task).submit(),
         "result": lambda: service.handle(cell.task_id).result(WAIT_S, returns=Value),
+        "stream": read_stream,
         "cancel": lambda: service.handle(cell.task_id).cancel(),
         "signal": lambda: service.handle(cell.task_id).signal("value", value),
         "tell": lambda: actor.tell(target.actor.receive, value),
@@ -214,6 +224,7 @@ def operate_blocking(cell: Cell, ctx: Context) -> object:
         "submit": lambda: service.submit(target.task, value),
         "flow": lambda: service.submit(chain(target.identity.call(value), target.task)),
         "result": lambda: service.handle(cell.task_id).result(WAIT_S, returns=Value),
+        "stream": lambda: list(service.handle(cell.task_id).stream(yields=Value)).pop().value,
         "cancel": lambda: service.handle(cell.task_id).cancel(),
         "signal": lambda: service.handle(cell.task_id).signal("value", value),
         "tell": lambda: actor.tell(target.actor.receive, value),
@@ -349,6 +360,9 @@ async def observe(cell: Cell) -> Observation:
     target = target_of(cell)
     if cell.operation == "result":
         handle = await target.task.submit(cell.value())
+        cell = replace(cell, task_id=handle.id)
+    elif cell.operation == "stream":
+        handle = await target.echo.submit(cell.value())
         cell = replace(cell, task_id=handle.id)
     elif cell.operation == "cancel":
         handle = await target.task.options(delay_s=3600).submit(cell.value())

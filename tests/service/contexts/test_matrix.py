@@ -152,7 +152,13 @@ def test_operation_has_the_documented_effect(observations, cell):
 @pytest.mark.services
 @pytest.mark.parametrize("cell", [cell for cell in CELLS if CELLS[cell] is Effect.ERROR], ids=lambda cell: cell.name)
 def test_unsupported_operation_suggests_an_alternative(observations, cell):
-    in_turn = {"result": "use self.ctx.submit", "ask": "use tell", "limits": "to a task", "signal": "to a task"}
+    in_turn = {
+        "result": "use self.ctx.submit",
+        "ask": "use tell",
+        "limits": "to a task",
+        "signal": "to a task",
+        "stream": "to a task",
+    }
     elsewhere = {"child": "process=True", "site": "submit a central task"}
     advice = elsewhere.get(cell.context, "submit a task without offload=True")
     if cell.operation == "wait":

@@ -44,11 +44,13 @@ from fogactors.tasks.define.resources import ProcessResources
 from fogactors.tasks.define.retry import RetryPolicy, Skip, classify, unwrap_step_outage
 from fogactors.tasks.define.task import Outline, TaskDef
 from fogactors.tasks.define.unawaited import AwaitCheck
+from fogactors.tasks.run.generators import exhaust_blocking
 from fogactors.tasks.run.interception import Interceptor
 from fogactors.tasks.run.process import forkserver
 from fogactors.tasks.run.process.channel import channel
 from fogactors.tasks.run.process.frames import (
     MAX_FRAME,
+    AddItem,
     ChildReady,
     Command,
     Done,
@@ -347,6 +349,9 @@ def _encode_result(definition: TaskDef[..., Any], returned: object) -> bytes:
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     with interrupts.allowed(), soft_time_limit(definition.soft_time_limit), AwaitCheck():
+        if definition.is_generator:
+            call = partial(definition.fn, *args, **kwargs)
+            return exhaust_blocking(definition, call, lambda item: channel.request(AddItem(item)))
         returned = definition.fn(*args, **kwargs)
         if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
             returned = asyncio.run(returned)

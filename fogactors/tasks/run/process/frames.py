@@ -178,6 +178,12 @@ class StartWait(Struct, frozen=True, array_like=True, tag="start wait"):
     value: str
 
 
+class AddItem(Struct, frozen=True, array_like=True, tag="add item"):
+    """The operation that adds an item to the stream of the running task. `item` is JSON."""
+
+    item: bytes
+
+
 class RelayedCall(Struct, frozen=True, array_like=True):
     """A task to submit, represented by the arguments to pass to `Submitter.submit_raw`.
 
@@ -238,6 +244,15 @@ class SendSignal(Struct, frozen=True, array_like=True, tag="signal"):
     value: bytes
 
 
+class ReadStream(Struct, frozen=True, array_like=True, tag="read stream"):
+    """The operation that returns the next page of a task's stream. See `Client.read_stream`."""
+
+    task_id: str
+    run: str
+    number: int
+    timeout_s: float
+
+
 class FetchPayloads(Struct, frozen=True, array_like=True, tag="fetch"):
     """The operation that downloads the payloads in `references`, and keeps them cached until the task finishes."""
 
@@ -276,6 +291,7 @@ ServiceOperation = (
     | WaitForTask
     | PeekResult
     | SendSignal
+    | ReadStream
     | FetchPayloads
     | UploadPayloads
     | ReserveRow
@@ -284,7 +300,7 @@ ServiceOperation = (
 )
 """The operations on a service. Edge sites relay only `operations.Operation`, and perform the others locally."""
 StepOperation = GetStep | PutStep | StartWait
-Operation = StepOperation | ServiceOperation
+Operation = StepOperation | AddItem | ServiceOperation
 
 
 class Request(Struct, frozen=True, array_like=True, tag="request"):

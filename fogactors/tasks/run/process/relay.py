@@ -9,7 +9,9 @@ from fogactors.payloads.references import has_references
 from fogactors.tasks.define.context import AttemptInfo, ProgressReporter, keep
 from fogactors.tasks.define.registry import services
 from fogactors.tasks.define.task import RelayTarget
+from fogactors.tasks.run.generators import current_sink
 from fogactors.tasks.run.process.frames import (
+    AddItem,
     FetchPayloads,
     GetStep,
     Operation,
@@ -56,6 +58,7 @@ class RequestRelay:
         self._about = about
         self._service = service
         self._steps = steps
+        self._sink = current_sink.get(None)
         self._reporter = ProgressReporter()
         self._kept: list[object] = []
         """Task handles and payload pins. Results and cached payloads are kept for as long as these objects exist."""
@@ -77,6 +80,12 @@ class RequestRelay:
     async def _perform(self, operation: Operation, service: str) -> bytes:
         if isinstance(operation, StepOperation):
             return to_json(await self._perform_step(operation))
+        if isinstance(operation, AddItem):
+            if self._sink is None:
+                raise TaskDefinitionError(
+                    "the task has become a generator since its worker started; restart the worker"
+                )
+            return to_json(self._sink.add(operation.item))
         result = await self._find_service(service).perform(operation)
         if isinstance(operation, FetchPayloads):  # The pins stay in this process.
             self._kept.append(result)
