@@ -64,7 +64,9 @@ lazy from fogactors.runtime.config.settings import load as load_settings
 lazy from fogactors.service import task
 lazy from fogactors.service.default import default_service
 lazy from fogactors.service.service import Service
+lazy from fogactors.tasks.define.batch import BatchTaskDef
 lazy from fogactors.tasks.define.decorator import TaskDecorator
+lazy from fogactors.tasks.define.devices import Device, current_devices
 lazy from fogactors.tasks.define.handle import Handle
 lazy from fogactors.tasks.define.limit import SharedLimit
 lazy from fogactors.tasks.define.middleware import (
@@ -127,6 +129,9 @@ __all__ = [
     "TaskDef",
     "AsyncTaskDef",
     "SyncTaskDef",
+    "BatchTaskDef",
+    "Device",
+    "current_devices",
     "TaskDecorator",
     "Resource",
     "TaskStatus",

@@ -41,6 +41,13 @@ Labels = Annotated[
         "--label", "-l", metavar="LABEL", description="Also run the tasks defined with on=LABEL. Can be repeated."
     ),
 ]
+Provides = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KIND=UNITS",
+        description="Provide devices for the tasks defined with needs=, such as gpu=0,1. Can be repeated.",
+    ),
+]
 Cpu = Annotated[
     float | None,
     typer.Option(
@@ -85,6 +92,7 @@ def run(
     concurrency: Concurrency = None,
     processes: Processes = None,
     labels: Labels = None,
+    provides: Provides = None,
     imports: Imports = None,
 ) -> None:
     """Run one role until SIGTERM or SIGINT, then shut down gracefully."""
@@ -94,7 +102,9 @@ def run(
             problem += f" (did you mean {near[0]}?)"
         raise ConfigError(f"{problem}; the roles are: {', '.join(ROLES)}")
 
-    command = Command(role, (), imports, _capacity(cpu, memory, concurrency, processes), labels, tier)
+    command = Command(
+        role, (), imports, _capacity(cpu, memory, concurrency, processes), labels, tier, provides=provides
+    )
     if role == "tier-executor":
         start_worker(command)
     else:
@@ -111,6 +121,7 @@ def worker(
     concurrency: Concurrency = None,
     processes: Processes = None,
     labels: Labels = None,
+    provides: Provides = None,
     reload: Reload = False,
     celery: CeleryApp = None,
     queues: CeleryQueues = None,
@@ -125,7 +136,7 @@ def worker(
     targets = with_celery(services, celery, queues, pool, beat)
     if len(targets) != 1:
         raise ConfigError("specify either a service, such as shop.jobs:shop, or a Celery application with --celery")
-    start_worker(Command("worker", targets, None, options, labels, tier, reload))
+    start_worker(Command("worker", targets, None, options, labels, tier, reload, provides=provides))
 
 
 def up(
@@ -141,6 +152,7 @@ def up(
     concurrency: Concurrency = None,
     processes: Processes = None,
     labels: Labels = None,
+    provides: Provides = None,
     imports: Imports = None,
     data: Annotated[
         Path | None,
@@ -198,7 +210,9 @@ def up(
     site = {"uplink.token": token, "uplink.releases": releases, "node.name": name}
     options = {**_capacity(cpu, memory_mb, concurrency, processes), **site}
     targets = with_celery(services, celery, queues, pool, beat)
-    command = Command("up", targets, imports, options, labels, tier, reload, ServerOptions(data, memory, sync, address))
+    command = Command(
+        "up", targets, imports, options, labels, tier, reload, ServerOptions(data, memory, sync, address), provides
+    )
     start_up(command, print_unit_file=service_file)
 
 

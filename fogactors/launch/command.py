@@ -18,6 +18,7 @@ from fogactors.runtime.reload import DRAIN_S
 from fogactors.runtime.storage import Sync
 from fogactors.service import loading
 from fogactors.service.service import Service
+from fogactors.tasks.define.devices import parse_provided
 from fogactors.tasks.define.placement import LABEL
 from fogactors.util.patching import check_worker_is_unpatched
 
@@ -51,6 +52,7 @@ class Command:
     tiers: list[str] | None
     reloads: bool = False
     servers: ServerOptions = ServerOptions()
+    provides: list[str] | None = None
 
     def settings(self, urls: Options | None = None) -> Settings:
         """Load and check the settings, with the `urls` that a service specifies. Raises `ConfigError`."""
@@ -67,7 +69,12 @@ class Command:
         settings = checked(load_settings(self.imports, options, is_client=self.name != "up"))
         check_worker_is_unpatched()  # The application and its task modules may have been imported by now.
         labels = {*settings.node.labels, *(self.labels or ())}
-        return updated(settings, {"node.labels": tuple(sorted(labels))})
+        provides = (*settings.node.provides, *(self.provides or ()))
+        try:
+            parse_provided(provides)
+        except ValueError as error:
+            raise ConfigError(f"--{error}") from None
+        return updated(settings, {"node.labels": tuple(sorted(labels)), "node.provides": provides})
 
     def check(self, settings: Settings) -> None:
         """Raise `ConfigError` if the options conflict with the settings, or if an optional part rejects them."""

@@ -24,6 +24,7 @@ from fogactors.parts import first_result, hooks
 from fogactors.roles import tier_executor
 from fogactors.roles.health import Health
 from fogactors.runtime.boot import Stopping, print_stderr, retry_start, with_exit_deadline
+from fogactors.runtime.config.gpus import find_gpus
 from fogactors.runtime.config.settings import Settings, updated
 from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.process import ignore_hangups
@@ -34,8 +35,10 @@ from fogactors.runtime.workers.messages import Manifest
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
 from fogactors.service.worker import serve, start_guest_jobs, workload_of
+from fogactors.tasks.define.devices import GPU
 from fogactors.tasks.define.registry import default_registry
 from fogactors.tasks.define.resources import ProcessResources, opened
+from fogactors.tasks.run.devices import Devices
 from fogactors.tasks.run.process.setup import preload
 from fogactors.tasks.slot import output_sink
 from fogactors.util.timings import DEFAULT_TIMINGS
@@ -73,7 +76,7 @@ def work(command: Command, parent: socket.socket) -> NoReturn:
     start_s = settings.tasks.process_start_timeout_s + round(2 * (time.monotonic() - started_at))
     settings = updated(settings, {"tasks.process_start_timeout_s": start_s})
     link = ParentLink(parent, manifest)
-    settings = _with_assignment(settings, link)
+    settings = _with_gpus(_with_assignment(settings, link), services)
 
     async def serve_and_report() -> int:
         with reporting_errors(parent):
@@ -164,6 +167,21 @@ def _with_assignment(settings: Settings, link: ParentLink) -> Settings:
     return settings
 
 
+def _with_gpus(settings: Settings, services: Sequence[Service]) -> Settings:
+    """Return the settings with the machine's GPUs, if a task needs one and the settings do not list them."""
+    if GPU not in _needed_kinds(services):
+        return settings
+    os.environ.setdefault("CUDA_DEVICE_ORDER", "PCI_BUS_ID")  # CUDA then numbers the GPUs as `nvidia-smi` does.
+    if GPU in settings.node.devices:
+        return settings
+    return updated(settings, {"node.provides": (*settings.node.provides, f"{GPU}={','.join(find_gpus())}")})
+
+
+def _needed_kinds(services: Sequence[Service]) -> set[str]:
+    tasks = (task for service in services for task in service.internals.registry.definitions())
+    return {kind for task in tasks for kind, _ in task.settings.needs}
+
+
 def _check_services(services: Sequence[Service]) -> None:
     """Raise `ConfigError` if the services cannot run together on the broker of `fogactors up`."""
     names = [service.name for service in services]
@@ -234,12 +252,13 @@ async def _serve(
         health=health,
     )
 
-    resources = [resource for service in services for resource in service.internals.resources]
+    devices = Devices(settings.node.devices)
+    resources = [resource for service in services for resource in service.internals.resources_on(devices)]
     async with background(stopping.obey_parent), link.connected(health, events, resources), AsyncExitStack() as stack:
         stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
         await stack.enter_async_context(hosting(settings, services, config_file()))
         if sole is not None:
-            await stack.enter_async_context(opened(sole.internals.resources, retry_open=True, stop=stopping.event))
+            await stack.enter_async_context(opened(resources, retry_open=True, stop=stopping.event))
         program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
         await stack.enter_async_context(
             background(partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping))
@@ -262,16 +281,15 @@ async def _run_services(
     """Start the services concurrently, notify the parent, and wait for a stop. `sole` has already been started."""
 
     async def run(service: Service, started: anyio.Event) -> None:
+        resources = service.internals.resources_on(Devices(program.settings.node.devices))
         with suppress(StoppedAtBoot):
             async with AsyncExitStack() as stack:
                 if service is not sole:
-                    await stack.enter_async_context(
-                        opened(service.internals.resources, retry_open=True, stop=stopping.event)
-                    )
+                    await stack.enter_async_context(opened(resources, retry_open=True, stop=stopping.event))
                     await stack.enter_async_context(serve(service, program))
                 started.set()
                 async with move_on_when(stopping.event.wait):
-                    for resource in service.internals.resources:
+                    for resource in resources:
                         await resource.wait_until_started()
                 announces = (is_up or link.assignment.is_reload) and link.part.number == 1
                 if announces and not stopping.event.is_set():

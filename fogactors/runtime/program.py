@@ -49,6 +49,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.define.registry import Registry, default_registry
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.run.capacity import Budget
+from fogactors.tasks.run.devices import Devices
 from fogactors.tasks.run.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire import Topology
@@ -399,6 +400,7 @@ def executor_configs(
         tier=tier,
         capacity=capacity_of(settings, tier),
         labels=settings.node.labels,
+        devices=Devices(settings.node.devices, is_simulated=is_alone),
         runs_everything=is_alone and bool(service),
         now=store.clock.now,
         routes=routes_of(settings, service),

@@ -1,7 +1,7 @@
 """The part of a `Service` that applications do not use: its definitions, its connection and its client."""
 
 import os
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial
 from pathlib import Path
@@ -45,6 +45,7 @@ lazy from fogactors.service.rpc import RemoteFunction
 lazy from fogactors.service.service import Service
 lazy from fogactors.tasks.define.stream import StreamPage
 lazy from fogactors.tasks.define.task import RelayTarget
+lazy from fogactors.tasks.run.devices import Devices
 lazy from fogactors.tasks.run.process.frames import ServiceOperation
 lazy from fogactors.wire.messages import TaskResult
 lazy from fogactors.wire.operations import Cancellation, TaskStatus
@@ -121,10 +122,25 @@ class ServiceInternals:
         only_in_processes = in_processes - in_worker
         return [resource for resource in self.all_resources if resource not in only_in_processes]
 
+    def resources_on(self, devices: Devices, excluded: Collection[Resource[Any]] = ()) -> list[Resource[Any]]:
+        """Return `resources`, with a copy of each per-device resource for each device on which a task may need it."""
+        resources: dict[Resource[Any], None] = {}
+        tasks = [task for task in self.registry.definitions() if task.mode != "process" and task.settings.needs]
+        for resource in self.resources:
+            if resource in excluded:
+                continue
+            if not resource.per_device:
+                resources[resource] = None
+                continue
+            for task in tasks:
+                if resource in task.resources.values() and devices.slots(task.settings.needs):
+                    resources |= dict.fromkeys(map(resource.on, devices.candidates(*task.settings.needs[0])))
+        return list(resources)
+
     @property
     def child_resources(self) -> list[Resource[Any]]:
-        """The resources that only child processes open."""
-        return [resource for resource in self.all_resources if resource not in self.resources]
+        """The resources that only child processes open, excluding those that need a device."""
+        return [each for each in self.all_resources if each not in self.resources and not each.per_device]
 
     # -- the connection
 

@@ -30,6 +30,7 @@ lazy from fogactors.service.background import BackgroundJob
 lazy from fogactors.service.in_process import report_unfinished
 lazy from fogactors.service.service import Service
 lazy from fogactors.service.worker import serve, workload_of
+lazy from fogactors.tasks.run.devices import Devices
 
 _log: Final = logging.getLogger("fogactors.service")
 
@@ -196,7 +197,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
     events = Events()
     Log().attach(events)
     async with (
-        opened(service.internals.resources),
+        opened(service.internals.resources_on(Devices(settings.node.devices, is_simulated=True))),
         Program.start(settings, WORK, workload_of(service), events=events) as program,
         open_with_worker(service, program) as client,
     ):

@@ -195,6 +195,15 @@ class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
         return "debug" if self.was_waiting else "info"
 
 
+class BatchStarted(TaskEvent, frozen=True, kw_only=True):
+    """A batch of `size` items has started. The other fields describe its first item."""
+
+    service: str | None = None
+    size: int
+
+    level = "debug"
+
+
 class TaskSuspended(TaskEvent, frozen=True, kw_only=True):
     """The task has left its worker to wait for a time, a signal or a result. This does not count as an attempt."""
 

@@ -41,6 +41,7 @@ from fogactors.tasks.define.routes import TaskRoutes
 from fogactors.tasks.define.tiers import Tier
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
+from fogactors.tasks.run.devices import Devices
 from fogactors.testing.clock import SkewedClock
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
@@ -165,6 +166,7 @@ async def fog(
                 "publish_timeout_s": project.bus.publish_timeout_s,
                 "timings": timings,
                 "runs_everything": bool(service) and is_largest,
+                "devices": Devices(is_simulated=True),
             }
             return structs.replace(context.executor(tier), **{"capacity": None, **fields, **executor})
 

@@ -19,6 +19,7 @@ from fogactors.roles.cluster.config import ClusterConfig, host_name
 from fogactors.roles.config import HeartbeatConfig, MetricsConfig
 from fogactors.store.budget import MEMORY_MB
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.define.devices import parse_provided
 from fogactors.tasks.define.placement import LABEL
 from fogactors.tasks.define.tiers import DEFAULT_TIERS, MAX_PROCESSES, MAX_SLOTS, Tier
 from fogactors.tasks.define.times import SETTLE_MARGIN_S, longest_s
@@ -85,11 +86,18 @@ class NodeSettings(Table, frozen=True, kw_only=True):
     cpu: Annotated[float, Meta(ge=0, le=65_536)] = 0.0
     memory_mb: Annotated[int, Meta(ge=0)] = 0
     labels: tuple[Label, ...] = ()
+    provides: tuple[str, ...] = ()
     link: Literal["unmetered", "metered"] = "unmetered"
 
     def __post_init__(self) -> None:
         if not self.name:
             force_setattr(self, "name", host_name())
+        parse_provided(self.provides)
+
+    @property
+    def devices(self) -> dict[str, tuple[str, ...]]:
+        """The names of the units that the node provides, by kind."""
+        return parse_provided(self.provides)
 
 
 class BusSettings(Table, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from fogactors.service.blocking.loop import can_block
 from fogactors.service.client.direct import DirectClient
 from fogactors.service.link import open_with_worker
 from fogactors.tasks.define.resources import Resource, opened
+from fogactors.tasks.run.devices import Devices
 from fogactors.testing import DeadLetters, EventRecorder, Fog, fog
 from fogactors.wire.messages import DeadLetter
 lazy from fogactors.service.service import Service
@@ -118,7 +119,8 @@ async def running_in_kit(
     async with AsyncExitStack() as stack:
         for resource, value in replacements.items():
             stack.enter_context(resource.replaced_by(value))
-        await stack.enter_async_context(opened([each for each in internals.resources if each not in replacements]))
+        resources = internals.resources_on(Devices(is_simulated=True), excluded=replacements)
+        await stack.enter_async_context(opened(resources))
         system = await stack.enter_async_context(fog(service=service.name, schedules=schedules, **options))
         system.failures.replaced_resources.update(resource.name for resource in replacements)
         await internals.connection.acquire(open_with_worker(service, system.program, jobs))

@@ -12,13 +12,15 @@ decorated function can still be called directly, so unit tests do not need a bro
 
 import re
 import sys
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FunctionType
 from typing import (
     Any,
+    Concatenate,
     Final,
     Protocol,
     Unpack,
@@ -29,6 +31,8 @@ from typing import (
 from fogactors.errors import (
     TaskDefinitionError,
 )
+from fogactors.tasks.define.batch import Batching, BatchTaskDef, ItemFunction
+from fogactors.tasks.define.devices import parse_needs
 from fogactors.tasks.define.limit import Limit, SharedLimit
 from fogactors.tasks.define.options import CommonOptions, TaskOptions, check_option_names, is_number, with_options
 from fogactors.tasks.define.registry import Registry, process_tasks
@@ -49,6 +53,7 @@ class DefinitionOptions(CommonOptions, total=False):
     name: str | None
     aliases: Sequence[str]
     cpu: float | None
+    needs: Mapping[str, float] | None
     process: bool
     soft_time_limit: Duration | None
     at_once: int | None
@@ -73,6 +78,21 @@ class _Decorator(Protocol):
     def __call__[**P, R](self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
 
 
+class _BatchDecorator(Protocol):
+    @overload
+    def __call__[T, R](
+        self, fn: Callable[Concatenate[list[T], ...], Coroutine[Any, Any, Sequence[R | Exception]]], /
+    ) -> BatchTaskDef[T, R]: ...
+    @overload
+    def __call__[T, R](
+        self, fn: Callable[Concatenate[list[T], ...], Sequence[R | Exception]], /
+    ) -> BatchTaskDef[T, R]: ...
+    @overload
+    def __call__[T](
+        self, fn: Callable[Concatenate[list[T], ...], Coroutine[Any, Any, None] | None], /
+    ) -> BatchTaskDef[T, None]: ...
+
+
 class TaskDecorator:
     """The type of the `@task` and `@service.task` decorators, which define tasks and add them to a registry."""
 
@@ -90,7 +110,19 @@ class TaskDecorator:
     def __call__[**P, R](self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
     @overload
     def __call__(self, /, **options: Unpack[DefinitionOptions]) -> _Decorator: ...
-    def __call__(self, fn: Callable[..., Any] | None = None, /, **options: Unpack[DefinitionOptions]) -> Any:
+    @overload
+    def __call__(
+        self, /, *, batch: int, within_s: Duration | None = None, **options: Unpack[DefinitionOptions]
+    ) -> _BatchDecorator: ...
+    def __call__(
+        self,
+        fn: Callable[..., Any] | None = None,
+        /,
+        *,
+        batch: int | None = None,
+        within_s: Duration | None = None,
+        **options: Unpack[DefinitionOptions],
+    ) -> Any:
         """Define a task from a function.
 
         The decorator can be used with or without options::
@@ -120,6 +152,12 @@ class TaskDecorator:
                 which covers the child process, its imports and any programs that it starts. A process that exceeds
                 the limit is killed, and the attempt fails with the reason `memory_limit`. Without `process=True`,
                 the value only determines when the task can start.
+            needs: The devices to reserve for each attempt, such as `{"gpu": 1}`. A number below 1 is a share of one
+                unit. The task runs only on a worker that provides them. See `current_devices`.
+            batch: The maximum number of items to pass to one call, up to 10,000. Callers submit single items. The
+                function takes a list of them, and returns a result or an exception for each. If it raises or crashes,
+                it is called again with fewer items, so it must be safe to repeat.
+            within_s: The maximum time for which an item waits for its batch to fill, in seconds. Defaults to 0.02.
             process: Whether to run the task in a child process. Defaults to `False`.
             time_limit: The maximum duration of each attempt, in seconds. Defaults to the worker's time limit.
             soft_time_limit: The number of seconds after which `SoftTimeLimitExceeded` is raised inside the function,
@@ -166,10 +204,13 @@ class TaskDecorator:
                 task has the same name or alias.
             TypeError: An option is unknown.
         """
-        check_option_names("@task", options, DefinitionOptions.__optional_keys__)
+        check_option_names("@task", options, DefinitionOptions.__optional_keys__ | {"batch", "within_s"})
+        if batch is None and within_s is not None:
+            raise TaskDefinitionError("within_s requires batch, such as batch=32")
+        batching = None if batch is None else Batching.parse(batch, within_s)
 
         def decorate(fn: Callable[..., Any]) -> TaskDef[..., Any]:
-            definition = _define(fn, options)
+            definition = _define(fn, options, batching)
             definition.find_service = self._service
             registry = options.get("registry") or self._registry
             registry.add(definition)
@@ -178,16 +219,18 @@ class TaskDecorator:
         return decorate if fn is None else decorate(fn)
 
 
-def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., Any]:
+def _define(fn: Callable[..., Any], options: DefinitionOptions, batching: Batching | None) -> TaskDef[..., Any]:
     """Create a task from a function and the `@task` options. Raises `TaskDefinitionError`."""
     module = _import_name(getattr(fn, "__module__", ""))
     name = options.get("name") or f"{module}.{getattr(fn, '__qualname__', type(fn).__name__)}"
 
     process = options.get("process", False)
     common = {key: value for key, value in options.items() if key in CommonOptions.__optional_keys__}
-    settings = with_options(name, TaskOptions(), cpu=options.get("cpu"), **common)
+    needs = parse_needs(options.get("needs"))
+    settings = with_options(name, TaskOptions(), cpu=options.get("cpu"), needs=needs, **common)
 
-    function = Function(fn, f"task {name}", TaskDefinitionError, may_yield=True)
+    function_class = Function if batching is None else ItemFunction
+    function = function_class(fn, f"task {name}", TaskDefinitionError, may_yield=batching is None)
     is_anonymous = not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"
     if is_anonymous and options.get("name") is None:
         raise function.definition_error("the callable has no name; specify one with @task(name=...)")
@@ -197,7 +240,9 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., 
     if process:
         module = _registering_module() or module
     mode = _mode(function, module, process)
-    task_class = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
+    task_class: Callable[..., TaskDef[..., Any]] = AsyncTaskDef[..., Any] if mode == "async" else SyncTaskDef[..., Any]
+    if batching is not None:
+        task_class = partial(BatchTaskDef[Any, Any], batching=batching)
     definition = task_class(function, name, module, mode, settings)
     try:
         definition.aliases = _aliases(options.get("aliases", ()), name)
@@ -207,8 +252,15 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., 
         definition.soft_time_limit = _soft_time_limit(to_seconds(options.get("soft_time_limit")), definition)
     except ValueError as error:
         raise function.definition_error(str(error)) from None
+    for resource in definition.resources.values():
+        if resource.per_device and not needs:
+            raise function.definition_error(
+                f"resource {resource.name} takes a Device; add needs={{'gpu': 1}} or similar"
+            )
     if process:
         _add_process_task(definition)
+        if isinstance(definition, BatchTaskDef):
+            _add_process_task(definition.whole)
     return definition
 
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from fogactors.errors import (
     TaskDefinitionError,
 )
+from fogactors.tasks.define.devices import Needs, needs_label
 from fogactors.tasks.define.placement import Placement, check_label
 from fogactors.tasks.define.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.util.durations import Duration, to_seconds
@@ -63,6 +64,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     priority: "Priority" = "normal"
     tier: str | None = None
     on: str | None = None
+    needs: Needs = ()
     cpu: float | None = None
     memory_mb: int | None = None
     time_limit: float | None = None
@@ -136,9 +138,10 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     @property
     def placement(self) -> str | None:
         """The requested tier and label, in the form that `fogactors.tasks.define.placement` describes."""
-        if self.on is None:
+        label = self.on or (needs_label(self.needs) if self.needs else None)
+        if label is None:
             return self.tier
-        return str(Placement(self.tier or "", self.on))
+        return str(Placement(self.tier or "", label))
 
     @property
     def held_until(self) -> str | None:
@@ -158,7 +161,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             "time_limit": self.time_limit,
             "result_ttl": self.result_ttl,
             "discard_expired": bool(self.discard_expired),
-            "offload": bool(self.offload) and self.on is None,
+            "offload": bool(self.offload) and self.on is None and not self.needs,
             "repeatable": bool(self.repeatable),
         }
 

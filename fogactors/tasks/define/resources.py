@@ -19,6 +19,7 @@ lazy from anyio.abc import TaskStatus
 lazy from anyio.from_thread import start_blocking_portal
 
 from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot, UsageError
+from fogactors.tasks.define.devices import Device, current_devices
 from fogactors.util.threads import run_abandonable
 from fogactors.wire.exceptions import error_info
 from fogactors.wire.messages import ErrorInfo
@@ -49,17 +50,18 @@ class Resource[T]:
     Attributes:
         name: The name of the generator function.
         per_process: Whether every worker process may open a separate copy.
+        per_device: Whether the function takes a `Device`. A worker then opens a copy for each of its devices.
         error: The reason why a worker has not opened the resource yet or cannot reopen it, if any.
 
     Raises:
-        ConfigError: The function is not a generator function, or it takes arguments.
+        ConfigError: The function is not a generator function, or it takes arguments other than a `Device`.
     """
 
     @overload
-    def __init__(self, function: Callable[[], AsyncIterator[T]], *, per_process: bool = False) -> None: ...
+    def __init__(self, function: Callable[..., AsyncIterator[T]], *, per_process: bool = False) -> None: ...
     @overload
-    def __init__(self, function: Callable[[], Iterator[T]], *, per_process: bool = False) -> None: ...
-    def __init__(self, function: Callable[[], Any], *, per_process: bool = False) -> None:
+    def __init__(self, function: Callable[..., Iterator[T]], *, per_process: bool = False) -> None: ...
+    def __init__(self, function: Callable[..., Any], *, per_process: bool = False) -> None:
         self.name = getattr(function, "__name__", repr(function))
         self.per_process = per_process
         self.error: ErrorInfo | None = None
@@ -68,8 +70,11 @@ class Resource[T]:
             raise ConfigError(
                 f"resource {self.name}: the function must be a generator that yields the resource, then closes it"
             )
-        if read_signature(function).parameters:
-            raise ConfigError(f"resource {self.name}: the function must take no arguments")
+        annotations = [parameter.annotation for parameter in read_signature(function).parameters.values()]
+        self.per_device = annotations in ([Device], ["Device"], ["fogactors.Device"])
+        if annotations and not self.per_device:
+            raise ConfigError(f"resource {self.name}: the function must take no arguments, or one `Device`")
+        self._copies: dict[Device, Resource[T]] = {}
         self._function = function
         # Keep one value per event loop, because most network clients are bound to a single loop.
         self._values: WeakKeyDictionary[AbstractEventLoop, T] = WeakKeyDictionary()
@@ -89,7 +94,31 @@ class Resource[T]:
             UsageError: No worker has opened the resource.
             StartFailed: The resource has failed, or is not open yet. An executor requeues the task.
         """
-        return self._value_in(asyncio.get_running_loop())
+        loop = asyncio.get_running_loop()
+        resource = self if loop in self._values else self.for_task()
+        return resource._value_in(loop)
+
+    def on(self, device: Device) -> Resource[T]:
+        """Return the copy of a per-device resource for one device.
+
+        :meta private:
+        """
+        if device not in self._copies:
+            self._copies[device] = Resource[T](partial(self._function, device), per_process=self.per_process)
+            self._copies[device].name = f"{self.name} on {device.kind} {device.name}"
+        return self._copies[device]
+
+    def for_task(self) -> Resource[T]:
+        """Return the copy for the running task's first device, or this resource if it is not opened per device.
+
+        :meta private:
+        """
+        if not self.per_device:
+            return self
+        devices = current_devices()
+        if not devices:
+            raise UsageError(f"resource {self.name} takes a Device, so only a task with needs= can use it")
+        return self.on(devices[0])
 
     def _value_in(self, loop: AbstractEventLoop) -> T:
         if loop not in self._reopened:
@@ -243,6 +272,7 @@ class ProcessResources:
 
         Raises `StartFailed` if the resource has failed and is not open again yet.
         """
+        resource = resource.for_task()
         if resource not in self._getters:
             self._getters[resource] = self._open(resource)
         return self._getters[resource]()

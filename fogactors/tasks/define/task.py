@@ -117,6 +117,8 @@ class TaskDef[**P, R]:
     """The task's former names, oldest first."""
     limit: Limit | None = None
     """The limit defined by options such as `at_once`, `rate` and `per`, if any."""
+    batching: tuple[int, float] | None = None
+    """The options `batch` and `within_s`, if the task runs in batches."""
     soft_time_limit: float | None = None
     """The number of seconds after which `SoftTimeLimitExceeded` is raised in the task, if any."""
     cancel_grace_s = 3.0

@@ -11,6 +11,7 @@ from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, 
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.define.decorator import TaskDecorator
+from fogactors.tasks.define.devices import needs_text
 from fogactors.tasks.define.placement import place
 from fogactors.tasks.define.registry import Registry
 from fogactors.tasks.define.retry import MIN_STEP_S
@@ -22,7 +23,7 @@ from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, is_always_register
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Moved, Outcome, TooLarge
-from fogactors.tasks.executor.sources import QueueConsumer
+from fogactors.tasks.executor.sources import Grouping, QueueConsumer
 from fogactors.util.units import span
 from fogactors.wire.codec import decode
 from fogactors.wire.exceptions import brief, error_info
@@ -126,6 +127,12 @@ class Admission:
         amount = self._amount(task, definition, tier)
         if _has_custom_size(task, definition) and not self._capacity.size.fits(amount):
             outcome = TooLarge(f"the task needs {amount}, but this worker has only {self._capacity.size}")
+        needs = definition.settings.needs
+        if needs and not self._config.devices.slots(needs):
+            outcome = TooLarge(f"the task needs {needs_text(needs)}, which this worker does not provide")
+        grouping = None
+        if definition.batching is not None:
+            grouping = Grouping((definition.name, amount, limit_s, task.site), *definition.batching)
         is_stored = subscription.source.is_stored
         rest_s = 0.0
         if (task.not_before is not None or task.wait_s) and not is_stored:  # A task is moved only once it is due.
@@ -140,6 +147,8 @@ class Admission:
             key=(task.id, task.generation, task.attempt, task.submission or task.not_before),
             subscription=subscription,
             amount=amount,
+            needs=needs,
+            grouping=grouping,
             needs_preparation=delivery.redelivered or is_always_registered(task) or needs_hooks,
             is_pinned=self._should_pin(task, subscription.source.priority),
             outcome=outcome,

@@ -36,6 +36,7 @@ from fogactors.payloads.backends import run_local
 from fogactors.payloads.local import close_directory
 from fogactors.payloads.references import find_references, has_references
 from fogactors.tasks.define.context import AttemptInfo
+from fogactors.tasks.define.devices import current_devices
 from fogactors.tasks.define.retry import (
     Classified,
     LimitPause,
@@ -151,14 +152,7 @@ class Attempt:
 
     async def run(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         """Run a task once and return the outcome. A thread that cannot be stopped keeps `slot` occupied."""
-        task = held.task
-        join(task.correlation_id or task.id, task.id, task.traceparent)
-        handling(task.name, task.args)
-        if held.definition.mode == "process":
-            outcome = await self._call_in_child(held, slot)
-        else:
-            outcome = await self._call(held, slot)
-
+        outcome = await self.call(held, slot)
         if slot.directory.path is not None and not held.stuck_threads:
             # The upload may need the space. The cache has links to the files that the task has returned.
             await close_directory(slot.directory)
@@ -166,10 +160,19 @@ class Attempt:
             if isinstance(outcome, Succeeded):
                 outcome = await hooks.succeeded(held, outcome) or outcome
         if isinstance(outcome, Succeeded) and self.uploader.is_needed(outcome.value):
-            return await self._upload(held, slot, outcome.value)
+            return await self.upload(held, slot, outcome.value)
         return outcome
 
     # -- calling the function
+
+    async def call(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
+        """Run a task like `run`, but do not upload the payloads of its result."""
+        task = held.task
+        join(task.correlation_id or task.id, task.id, task.traceparent)
+        handling(task.name, task.args)
+        if held.definition.mode == "process":
+            return await self._call_in_child(held, slot)
+        return await self._call(held, slot)
 
     async def _call(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         """Call a task's function in the event loop or in a thread."""
@@ -204,6 +207,7 @@ class Attempt:
                 memory_mb=task.memory_mb or self.memory_mb,
                 about=AttemptInfo.of(task),
                 resources=[resource.name for resource in definition.resources.values()],
+                devices=current_devices(),
                 service=definition.service,
                 delivery=DeliveryInfo(held.subscription.source.queue, _flow_id(task), task.headers),
             )
@@ -247,7 +251,7 @@ class Attempt:
                 return _bad_arguments(held, error)
             case _:
                 failure = classify(unwrap_step_outage(error), held.definition.settings.retry)
-                return self._apply_retry_policy(held, failure)
+                return self.apply_retry_policy(held, failure)
 
     async def _classify_reply(
         self, held: HeldTask, slot: TaskSlot, reply: Done | Failed | Mismatched
@@ -273,7 +277,7 @@ class Attempt:
                     return FailedPermanently("bad_arguments", error)
                 if error.type == SoftTimeLimitExceeded.__name__:  # Celery's tasks raise its own class of this name.
                     reply = replace(reply, reason="time_limit")
-                return self._apply_retry_policy(held, reply)
+                return self.apply_retry_policy(held, reply)
 
     def _handle_unstored_result(self, held: HeldTask, error: FogError) -> AttemptOutcome:
         """Return the outcome of an attempt whose value cannot be stored. It is retried only if that could help."""
@@ -281,9 +285,10 @@ class Attempt:
         if isinstance(error, StoreUnreachable):  # This worker may be cut off, and another may have finished the task.
             return NotRun(text)
         info = ErrorInfo(type=TaskResultError.__name__, message=text[:MESSAGE_LIMIT])
-        return self._apply_retry_policy(held, Classified(info, retryable=isinstance(error, StoreError)))
+        return self.apply_retry_policy(held, Classified(info, retryable=isinstance(error, StoreError)))
 
-    def _apply_retry_policy(self, held: HeldTask, failure: Classified) -> AttemptOutcome:
+    def apply_retry_policy(self, held: HeldTask, failure: Classified) -> AttemptOutcome:
+        """Return the outcome of an attempt that has failed."""
         error = failure.error
         # A long store outage must not use up the attempts of every queued task.
         if error.type == StepStoreUnavailable.__name__:
@@ -315,7 +320,7 @@ class Attempt:
                     return outcome
             raise TaskDefinitionError(f"task {task.name} returned a flow, but this worker does not run flows")
 
-    async def _upload(self, held: HeldTask, slot: TaskSlot, value: Raw) -> AttemptOutcome:
+    async def upload(self, held: HeldTask, slot: TaskSlot, value: Raw) -> AttemptOutcome:
         """Upload the payloads of a return value, and return the attempt's outcome."""
         if not self.uploader.payloads.store.is_shared:
             return Succeeded(_NULL, "the value is too large for a task queue without a store")

@@ -105,7 +105,8 @@ class Components:
         # The state that the other parts share.
         self.placements = Placements(setup.bus, setup.store, config, setup.tiers, routes, self._add_sources)
         self.cancellations = Cancellations(setup.bus, setup.store, config, callbacks.cancellations_changed)
-        state = WorkerState[HeldTask](setup.budget, self.placements.tier_sources(), callbacks.changed, config.lookahead)
+        sources = self.placements.tier_sources()
+        state = WorkerState[HeldTask](setup.budget, sources, callbacks.changed, config.lookahead, config.devices)
         context = _create_context(setup, system.events.emit, jobs, callbacks, self.cancellations, self._attach)
         self.state = state
         self.context = context

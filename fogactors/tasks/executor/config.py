@@ -14,6 +14,7 @@ from fogactors.tasks.define.routes import TaskRoutes
 from fogactors.tasks.define.tiers import Tier, Tiers
 from fogactors.tasks.define.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S
 from fogactors.tasks.run.capacity import Capacity
+from fogactors.tasks.run.devices import Devices
 from fogactors.util.clock import utc_now
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
@@ -35,6 +36,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     """The worker's CPU and memory. Defaults to the size of `tier`."""
     labels: tuple[str, ...] = ()
     """The worker's labels. The name of its node is always a label too."""
+    devices: Devices = field(default_factory=Devices)
     runs_everything: bool = False
     """Ignore the labels and resource requirements of tasks. Set this if the system can have only one worker."""
     lookahead: int | None = None
@@ -78,6 +80,11 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     def worker(self) -> str:
         """The name of the executor in results and log events, as `node` or `node/tier`."""
         return f"{self.node}/{self.tier}" if self.tier else self.node
+
+    @property
+    def all_labels(self) -> tuple[str, ...]:
+        """The labels of the tasks that the worker can run, including those that its node and its devices imply."""
+        return (self.node, *self.labels, *self.devices.labels)
 
     @property
     def scope(self) -> str:

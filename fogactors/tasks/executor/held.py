@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Hashable, Sequence
 from datetime import datetime
-from typing import Any, Self
+from typing import Any, Self, cast
 lazy from weakref import ref
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.state import Entry
 from fogactors.wire.messages import TaskMessage, TaskResult
 lazy from fogactors.logs.output import Tail
+lazy from fogactors.tasks.define.batch import BatchTaskDef
 lazy from fogactors.tasks.define.handle import Handle
 lazy from fogactors.tasks.define.task import TaskDef
 lazy from fogactors.tasks.executor.hooks import ExecutorHooks
@@ -49,6 +50,7 @@ class HeldTask(Entry, kw_only=True):
         handles: The handles that the task has created and whose results have no hold yet, with their creation times.
         has_holds: Whether the attempt holds any results in the store.
         is_hold_failing: Whether the last request to hold results failed.
+        items: The tasks with which a batch has started.
     """
 
     task: TaskMessage
@@ -74,6 +76,7 @@ class HeldTask(Entry, kw_only=True):
     handles: "deque[tuple[float, ref[Handle[Any]]]] | None" = None
     has_holds: bool = False
     is_hold_failing: bool = False
+    items: "Sequence[HeldTask]" = ()
 
     @property
     def identity(self) -> Hashable:
@@ -120,6 +123,10 @@ class HeldTask(Entry, kw_only=True):
         self.delivery = redelivery.delivery
         self.since = redelivery.since
         self.task = replace(self.task, hops=redelivery.task.hops)
+
+    def new_batch(self) -> Self:
+        definition = cast("BatchTaskDef[Any, Any]", self.definition)
+        return replace(self, key=object(), definition=definition.whole, hooks=(), members={})
 
     def event_fields(self, worker: str, at: datetime) -> dict[str, Any]:
         """Return the fields that every `TaskEvent` has."""

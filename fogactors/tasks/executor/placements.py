@@ -60,7 +60,7 @@ class Placements(Loader):
         config = self._config
         if text in self._known or not self._routes.is_on_demand(placement):
             return
-        if config.runs_everything or placement.suits(self._served, self._capacity.size, (config.node, *config.labels)):
+        if config.runs_everything or placement.suits(self._served, self._capacity.size, config.all_labels):
             self._known.add(text)
             # Prefer workers that fit every task in the size class. Otherwise, a task could be delivered to, and
             # requeued by, every worker that is slightly too small for it.
@@ -83,7 +83,7 @@ class Placements(Loader):
         AMQP cannot list queues, so each search checks every placement that the worker is eligible for. A search stops
         early if the store replies. The method then waits until another search is needed, and runs until cancelled.
         """
-        labels = (self._config.node, *self._config.labels)
+        labels = self._config.all_labels
         while True:
             await self._load_failed.wait()
             self._load_failed = anyio.Event()

@@ -9,10 +9,12 @@ from datetime import datetime
 import anyio
 
 from fogactors.payloads.private import current_directory
+from fogactors.tasks.define.devices import held_devices
 from fogactors.tasks.define.middleware import installed
-from fogactors.tasks.events import TaskStarted, ThreadAbandoned
+from fogactors.tasks.events import BatchStarted, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.admission import waited_s
 from fogactors.tasks.executor.attempt import Attempt, intercept_task
+from fogactors.tasks.executor.batches import BatchRun
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, Outcome, Succeeded
@@ -61,10 +63,19 @@ class Runner:
 
     def start(self, held: HeldTask) -> None:
         """Start an attempt."""
-        held.job = self._jobs.start(self._run(held), f"task {held.task.name} {held.task.id}")
+        run = self._run_batch(held) if held.members else self._run(held)
+        held.job = self._jobs.start(run, f"task {held.task.name} {held.task.id}")
+        if held.reservation is not None:  # The executor may cancel the job when it exits.
+            held.job.add_done_callback(lambda _: _release_devices(held))
 
     def interrupt(self, held: HeldTask) -> None:
         """Cancel an attempt whose `outcome` has been set. A cancelled task in a child process may clean up first."""
+        batch = held.batch
+        if batch is not None:  # The function keeps running for as long as any item needs it.
+            if batch.outcome is None and batch.started is not None and all(item.outcome for item in batch.items):
+                batch.outcome = held.outcome
+                self.interrupt(batch)
+            return
         # A job that has not started yet sees the outcome and skips the function.
         if held.job is None or held.started is None:
             return
@@ -88,14 +99,8 @@ class Runner:
             held.resumed = None
 
     async def _run(self, held: HeldTask) -> None:
-        slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
-        current.set(slot)
-        current_directory.set(slot.directory)
-        for hooks in held.hooks:
-            hooks.enter(held)
-
-        if held.outcome is None and self._quarantine.suspects:
-            held.outcome = self._quarantine.check_start(held)
+        slot = self._open_slot(held)
+        self._enter(held)
         outcome = held.outcome
         if outcome is None:
             outcome = await self._execute(held, slot)
@@ -112,11 +117,69 @@ class Runner:
             self._state.finished(held, outcome, self._clock(), is_stuck=held.stuck_threads > 0)
             self._changed()
 
+    async def _run_batch(self, batch: HeldTask) -> None:
+        slot = self._open_slot(batch)
+        batch.items = list(batch.members)
+        outcomes = await self._execute_batch(batch, slot)
+        for item, outcome in outcomes.items():
+            self._quarantine.record(item, outcome)
+            item.stuck_threads = batch.stuck_threads
+            for hooks in item.hooks if item.stuck_threads else ():
+                await hooks.stuck(item)
+        if not batch.stuck_threads:
+            _release(batch, slot)
+
+        if not self._jobs.is_closed:
+            self._state.batch_finished(batch, outcomes, self._clock(), is_stuck=batch.stuck_threads > 0)
+            self._changed()
+
+    async def _execute_batch(self, batch: HeldTask, slot: TaskSlot) -> dict[HeldTask, Outcome]:
+        """Run a batch until it finishes or all its items are interrupted, and return the outcome of each item."""
+        now = batch.started = self._config.now()
+        for item in batch.items:
+            self._enter(item)
+            if item.outcome is None:
+                self._mark_started(item, now)
+        self._emit(BatchStarted(**batch.event_fields(self._worker, now), service=self._service, size=len(batch.items)))
+        if installed:
+            batch.interceptor = intercept_task(batch.task, batch.delivery.queue, batch.definition, is_started=True)
+
+        run = BatchRun(self._attempt, batch, slot, batch.since + self._config.max_wait_s(batch.limit_s))
+        try:
+            await run.run(batch.items)
+        except asyncio.CancelledError:
+            if batch.outcome is None:  # The executor itself is exiting.
+                raise
+        except Exception as error:  # This is a bug in fogactors.
+            run.outcomes = dict.fromkeys(batch.items, FailedPermanently("failed", error_info(error))) | run.outcomes
+        finally:
+            batch.job = None
+            batch.finished = self._config.now()
+
+        outcomes: dict[HeldTask, Outcome] = {}
+        for item in batch.items:
+            item.finished = batch.finished if item.started else None
+            outcome = run.outcomes.get(item)
+            outcomes[item] = outcome if isinstance(outcome, Succeeded) else item.outcome or run.outcomes[item]
+        return outcomes
+
+    def _open_slot(self, held: HeldTask) -> TaskSlot:
+        slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
+        current.set(slot)
+        current_directory.set(slot.directory)
+        if held.reservation is not None:
+            held_devices.set(tuple(held.reservation.parts))
+        return slot
+
+    def _enter(self, held: HeldTask) -> None:
+        for hooks in held.hooks:
+            hooks.enter(held)
+        if held.outcome is None and self._quarantine.suspects:
+            held.outcome = self._quarantine.check_start(held)
+
     async def _execute(self, held: HeldTask, slot: TaskSlot) -> Outcome:
         """Run one attempt until it finishes or is interrupted, and return its outcome."""
-        held.started = self._config.now()
-        self.started[held.definition.name] += 1
-        self._emit_started(held, held.started)
+        self._mark_started(held, self._config.now())
         if installed:
             queue = held.subscription.source.queue
             held.interceptor = intercept_task(held.task, queue, held.definition, is_started=True)
@@ -137,7 +200,9 @@ class Runner:
             return held.outcome  # The attempt may have failed only because it was interrupted.
         return outcome
 
-    def _emit_started(self, held: HeldTask, now: datetime) -> None:
+    def _mark_started(self, held: HeldTask, now: datetime) -> None:
+        held.started = now
+        self.started[held.definition.name] += 1
         task = held.task
         source = held.subscription.source
         self._emit(
@@ -192,3 +257,13 @@ def _release(held: HeldTask, slot: TaskSlot) -> None:
     slot.directory.close()
     for hooks in held.hooks:
         hooks.finished(held)
+    for item in held.items:
+        item.stuck_threads = 0
+        for hooks in item.hooks:
+            hooks.finished(item)
+    _release_devices(held)
+
+
+def _release_devices(held: HeldTask) -> None:
+    if held.reservation is not None and not held.stuck_threads:
+        held.reservation.release()

@@ -20,9 +20,11 @@ requeue toward the delivery limit, so the executor publishes a copy instead, whi
 
 import math
 from collections import deque
+from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
+from fogactors.tasks.define.devices import Needs
 from fogactors.tasks.define.tiers import Amount
 from fogactors.tasks.run.timeshare import QueueUsage
 from fogactors.wire.messages import PRIORITIES, Priority
@@ -47,6 +49,18 @@ A throttled process runs tasks in bursts. An average over a single burst would m
 """
 ROUNDING_ERROR: Final = 1e-3
 """The reserved capacity that may remain after all of a queue's tasks have released theirs."""
+
+
+class Grouping(NamedTuple):
+    """The identity and the options of the batches that a task can join.
+
+    Attributes:
+        key: A value that is equal for the tasks that can share a call and a reservation.
+    """
+
+    key: Hashable
+    size: int
+    within_s: float
 
 
 @dataclass(slots=True, eq=False)
@@ -111,6 +125,7 @@ class Source[T]:
         tier: The tier of the queue's tasks.
         priority: The priority of the queue's tasks.
         need: The CPU and memory that the next task is presumed to need, based on the most recent task.
+        needs, grouping: The devices that the next task is presumed to need, and its batches.
         precedence: Among queues of the same priority, those with a higher value are served first.
         is_preferred: Whether the broker should prefer this worker to workers that are less suited to the queue.
         is_stored: Whether the tasks come from the store instead of the broker.
@@ -153,6 +168,8 @@ class Source[T]:
     precedence: float = 0.0
     is_preferred: bool = True
     is_stored: bool = False
+    needs: Needs = ()
+    grouping: Grouping | None = None
     account: str = field(init=False)
     level: int = field(init=False)
     least: Amount = field(init=False)
@@ -189,6 +206,11 @@ class Source[T]:
         self.account = f"{self.queue} (stored)" if self.is_stored else self.queue
         self.level = PRIORITIES.index(self.priority)
         self.least = self.need
+
+    @property
+    def batch_size(self) -> int:
+        """The number of the queue's tasks that are presumed to share one reservation."""
+        return 1 if self.grouping is None else self.grouping.size
 
     @property
     def active(self) -> tuple[QueueConsumer[T], ...]:

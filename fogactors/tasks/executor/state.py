@@ -8,15 +8,21 @@ An attempt belongs to the process, not to the connection. If its delivery is los
 broker redelivers the task to this worker, the new delivery joins the attempt. Another worker skips the task if its
 result has been stored, and otherwise runs it again.
 
+A *batch* is an extra entry that holds the reservation for its members. It opens when its first member starts, and runs
+once it is full or that member has waited long enough. Meanwhile, matching tasks join it without needing capacity.
+
 `Stage` describes each state. `python -m docs.state_diagram` draws the transitions in docs/images/states.svg.
 """
 
 import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from typing import Any, Final, Literal, Self
+from itertools import islice
+from typing import Any, Final, Literal, Self, cast
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from fogactors.tasks.define.devices import Needs
 from fogactors.tasks.define.tiers import MAX_SLOTS, NONE, Amount
 from fogactors.tasks.executor.outcomes import (
     CONCLUSIVE,
@@ -35,8 +41,9 @@ from fogactors.tasks.executor.policy import (
     adjust_lookahead,
     adjust_remote_lookahead,
 )
-from fogactors.tasks.executor.sources import ConsumerInstruction, QueueConsumer, Source
+from fogactors.tasks.executor.sources import ConsumerInstruction, Grouping, QueueConsumer, Source
 from fogactors.tasks.run.capacity import Budget, Want
+from fogactors.tasks.run.devices import Devices, Reservation
 from fogactors.tasks.run.timeshare import RECENT_S, SAMPLE_S
 from fogactors.util.latency import REMOTE_S
 
@@ -144,6 +151,8 @@ DUPLICATE_DELAY_S: Final = 4.0
 """The delay for a duplicate of a task that is already running, in seconds."""
 GROWTH_DIVISOR: Final = 16
 """The ratio of a queue's unfinished tasks to the minimum prefetch of its next consumer."""
+DEVICE_POLL_S: Final = 0.02
+"""The interval in seconds at which a waiting task looks for a device, which another process may release."""
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
@@ -167,6 +176,12 @@ class Entry(Struct, eq=False):
         retry_at: When to try again to record an orphaned task's outcome.
         has_capacity: Whether `amount` is reserved.
         redelivery: A delivery that arrived during `settling`, and that joins the task afterward.
+        needs: The devices to reserve.
+        reservation: The reserved devices. Once the task runs, the executor releases them, because a suspended task or
+            a stuck thread still uses them.
+        grouping: How the task is batched, if it is.
+        batch: The batch that the task has joined.
+        members: The tasks that have joined this batch, as an ordered set.
     """
 
     key: Hashable
@@ -182,6 +197,11 @@ class Entry(Struct, eq=False):
     retry_at: float = math.inf
     has_capacity: bool = False
     redelivery: Self | None = None
+    needs: Needs = ()
+    reservation: Reservation | None = None
+    grouping: Grouping | None = None
+    batch: Self | None = None
+    members: dict[Self, None] = {}
 
     @property
     def identity(self) -> Hashable:
@@ -191,6 +211,10 @@ class Entry(Struct, eq=False):
     def adopt(self, redelivery: Self) -> None:
         """Attach a redelivery to this attempt, replacing the previous delivery."""
         self.subscription = redelivery.subscription
+
+    def new_batch(self) -> Self:
+        """Return an empty batch that has the requirements of this task."""
+        return replace(self, key=object(), members={})
 
 
 Action = Literal["prepare", "run", "interrupt", "resume", "detach", "rejoin", "settle", "forget"]
@@ -221,6 +245,7 @@ class WorkerState[T: Entry]:
         wake: Called when `step` should run because of a change in a budget that is shared with other executors.
         fixed_lookahead: The number of tasks per queue that may wait in this worker indefinitely. By default there are
             none, and the prefetch adapts to the throughput.
+        devices: The worker's devices, if it has any.
 
     Attributes:
         tasks: The tasks that are not `done`, as an ordered set.
@@ -237,6 +262,7 @@ class WorkerState[T: Entry]:
         sources: Iterable[Source[T]],
         wake: Callable[[], None] = lambda: None,
         fixed_lookahead: int | None = None,
+        devices: Devices | None = None,
     ) -> None:
         self.budget = budget
         self.sources = list(sources)
@@ -249,6 +275,9 @@ class WorkerState[T: Entry]:
         self.wake_at = math.inf
         self._wake = wake
         self._fixed_lookahead = fixed_lookahead
+        self._devices = devices or Devices()
+        self._batches: dict[T, None] = {}
+        self._open_batches: dict[Grouping, T] = {}
         self._policy = SchedulingPolicy()
         self._blocks: list[str] = []
         self._attempts: dict[Hashable, T] = {}
@@ -329,7 +358,7 @@ class WorkerState[T: Entry]:
 
     def close(self) -> None:
         """Release all capacity, because other executors may share the budget."""
-        for task in (*self.tasks, *self.stuck):
+        for task in (*self.tasks, *self._batches, *self.stuck):
             self._reclaim(task)
             self._unlist(task)
         self.budget.isolation.release(self)
@@ -474,15 +503,8 @@ class WorkerState[T: Entry]:
 
     def finished(self, task: T, outcome: Outcome, now: float, *, is_stuck: bool = False) -> None:
         """Record the end of an attempt. If `is_stuck` is true, its capacity is held until `thread_exited` is called."""
-        self._stop_resuming(task)
         task.subscription.source.ran_for(now - task.dequeued_at)
-        if is_stuck:
-            self.stuck[task] = None
-            if task.has_capacity:
-                self.budget.stuck[task] = task.amount
-        else:
-            self._release(task)
-
+        self._exit(task, is_stuck=is_stuck)
         is_conclusive = task.stage != "preparing" and isinstance(outcome, CONCLUSIVE)
         if not is_conclusive:
             self._unlist(task)  # A redelivery of this task must run again instead of joining this attempt.
@@ -491,6 +513,22 @@ class WorkerState[T: Entry]:
         else:
             self._move(task, "abandon")  # The broker has already requeued the task.
             self._forget(task)
+
+    def batch_finished(self, batch: T, outcomes: Mapping[T, Outcome], now: float, *, is_stuck: bool = False) -> None:
+        """Record the end of a batch, and the outcome of each of its members."""
+        del self._batches[batch]
+        self._exit(batch, is_stuck=is_stuck)
+        for task, outcome in outcomes.items():
+            self.finished(task, outcome, now)
+
+    def _exit(self, task: T, *, is_stuck: bool) -> None:
+        self._stop_resuming(task)
+        if is_stuck:
+            self.stuck[task] = None
+            if task.has_capacity:
+                self.budget.stuck[task] = task.amount
+        else:
+            self._release(task)
 
     def thread_exited(self, task: T) -> None:
         """Forget a stuck task, and release its capacity."""
@@ -543,8 +581,12 @@ class WorkerState[T: Entry]:
         if self._orphans:
             self._review_orphans(now)
 
+        for batch in tuple(self._open_batches.values()):
+            self._fill(batch, now)
         contenders = self._find_contenders(now)
         self._start_tasks(contenders, now)
+        if self._batches:
+            self._run_batches(now)
         self._report_usage(now)
         for source in self.sources:
             if source.waiting or source.is_returning:
@@ -613,7 +655,7 @@ class WorkerState[T: Entry]:
 
         for source in contenders:
             if source.waiting:
-                source.need = source.waiting[0].amount
+                _presume(source)
         if self.budget.stuck or self.budget.frozen != NONE:
             contenders = self._without_unreachable(contenders, now)
         if self.budget.deferred:
@@ -638,6 +680,7 @@ class WorkerState[T: Entry]:
         undecided = contenders.copy()
         want = None
         awaited = NONE
+        busy_kinds: set[str] = set()
         while undecided:
             source, blockers = self._policy.choose(undecided, free)
             if source is None:
@@ -647,10 +690,17 @@ class WorkerState[T: Entry]:
                 want = self._want(undecided, blockers)
                 break
 
+            if source.needs and not self._secure_devices(source, busy_kinds, now):
+                undecided.remove(source)
+                contenders.remove(source)  # It must not keep other executors waiting.
+                continue
+
             if not source.waiting:
                 remaining = self._request(source, free, now)
                 if remaining == free:
                     awaited += source.need
+                else:
+                    busy_kinds.update(kind for kind, _ in source.needs)
                 free = remaining
                 undecided.remove(source)
                 continue
@@ -658,8 +708,10 @@ class WorkerState[T: Entry]:
             self._policy.record_start(source, contenders, free)
             free -= source.need
             self._start_next(source, now)
+            if source.grouping is not None:  # The batch may have taken the tasks of other queues too.
+                undecided = self._after_batch(undecided, contenders, source, now)
             if source.waiting:
-                source.need = source.waiting[0].amount
+                _presume(source)
             elif source.credit > 0 and now >= source.expected_until:
                 undecided.remove(source)
                 contenders.remove(source)
@@ -672,6 +724,40 @@ class WorkerState[T: Entry]:
         else:
             budget.leave_line(self)
         self._offer(free - awaited, want)
+
+    def _after_batch(
+        self, undecided: list[Source[T]], contenders: list[Source[T]], first: Source[T], now: float
+    ) -> list[Source[T]]:
+        """Return the queues that may still have a task, and remove the others from `contenders`."""
+        for source in undecided:
+            if source.waiting:
+                _presume(source)
+            elif source is not first and source.credit > 0 and now >= source.expected_until:
+                contenders.remove(source)
+        return [source for source in undecided if source in contenders]
+
+    def _secure_devices(self, source: Source[T], busy_kinds: set[str], now: float) -> bool:
+        """Reserve the devices for a queue's next task, or check that they are free if that task is only presumed.
+
+        If they are not, add their kinds to `busy_kinds`, so that later queues cannot starve the task.
+        """
+        kinds = [kind for kind, _ in source.needs]
+        reservation = self._devices.reserve(source.needs) if busy_kinds.isdisjoint(kinds) else None
+        if reservation is None:
+            busy_kinds.update(kinds)
+            self._wake_by(now + DEVICE_POLL_S)
+            self._recheck_devices(source, now)
+        elif source.waiting:
+            source.waiting[0].reservation = reservation
+        else:
+            reservation.release()
+        return reservation is not None
+
+    def _recheck_devices(self, source: Source[T], now: float) -> None:
+        """Fetch one task from a queue that lacks devices, because its next task may now need fewer or none."""
+        is_hidden = source.credit <= 0 and not (source.waiting or source.settling) and source.can_subscribe(now)
+        if is_hidden and now >= max(source.returned_at + RECHECK_S, source.expected_until):
+            self._instructions.append(source.subscribe(1, now))
 
     def _want(self, unserved: list[Source[T]], blockers: list[Source[T]]) -> Want:
         """Describe the next task that lacks capacity. During a recall, also list the smaller tasks that could start."""
@@ -687,7 +773,10 @@ class WorkerState[T: Entry]:
 
     def _slots_for(self, source: Source[T]) -> int:
         """Return how many of a queue's tasks can run at once. A task that exceeds this process's share can borrow."""
-        return max(1, self.budget.size.count(source.need))
+        slots = self.budget.size.count(source.need)
+        if source.needs:
+            slots = min(slots, self._devices.slots(source.needs))
+        return max(1, slots) * source.batch_size
 
     def _extra_tasks(self, source: Source[T]) -> int:
         """Return how many of a queue's tasks may wait in this worker indefinitely."""
@@ -716,20 +805,85 @@ class WorkerState[T: Entry]:
 
     def _start_next(self, source: Source[T], now: float) -> None:
         task = source.waiting.popleft()
+        self._reserve_for(task)
+        self._start(task, now)
+        if task.grouping is not None and task.batch is not None:
+            self._open_batches[task.grouping] = task.batch  # This closes any earlier one.
+            self._fill(task.batch, now)
+
+    def _reserve_for(self, task: T) -> None:
+        """Reserve the capacity for a task, or for a new batch that has the task as its first member."""
+        if task.grouping is None:
+            self._reserve(task)
+            return
+        batch = task.new_batch()
+        batch.stage = "preparing"
+        task.reservation = None
+        task.batch = batch
+        batch.members[task] = None
+        self._batches[batch] = None
+        self._reserve(batch)
+
+    def _start(self, task: T, now: float) -> None:
+        source = task.subscription.source
         task.dequeued_at = now
         source.starts += 1
         source.started_at = now
         source.returned_at = -math.inf
-        self._reserve(task)
         if task.needs_preparation:
             self._move(task, "prepare")
             self._instructions.append(("prepare", task))
         else:
             self._run(task, now)
 
+    def _fill(self, batch: T, now: float) -> None:
+        """Add waiting tasks to an open batch, from the queue whose turn it is and then by priority, or close it."""
+        grouping = cast("Grouping", batch.grouping)
+        due = batch.queued_at + grouping.within_s
+        first = batch.subscription.source
+        for source in sorted(self.sources, key=lambda source: (source is not first, source.level)):
+            room = grouping.size - len(batch.members)
+            if not room or self._refusal(source):
+                continue
+            joining = list(islice((task for task in source.waiting if task.grouping == grouping), room))
+            for task in joining:
+                source.waiting.remove(task)
+                source.grouping = grouping
+                task.batch = batch
+                batch.members[task] = None
+                self._start(task, now)
+
+            if source.grouping == grouping and len(joining) < room and now < due:
+                if source.credit + source.settling <= 0 and self.is_connected and source.can_subscribe(now):
+                    self._instructions.append(source.subscribe(room - len(joining), now))
+                if now < source.expected_until:  # Its tasks go before those of lower priorities.
+                    self._wake_by(source.expected_until)
+                    break
+
+        if len(batch.members) >= grouping.size or now >= due or self._blocks:
+            del self._open_batches[grouping]
+        else:
+            self._wake_by(due)
+
+    def _run_batches(self, now: float) -> None:
+        """Run each closed batch once none of its members is being prepared."""
+        for batch in tuple(self._batches):
+            if batch.stage != "preparing" or self._open_batches.get(cast("Grouping", batch.grouping)) is batch:
+                continue
+            if not batch.members:
+                del self._batches[batch]
+                self._release(batch)
+                self._wake_by(now)
+            elif all(task.stage != "preparing" for task in batch.members):
+                self._move(batch, "start")
+                self._instructions.append(("run", batch))
+
     def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
         """Request the tasks that are presumed to be in a broker queue. Return the capacity left for other queues."""
         room = min(free.count(source.need), self._policy.starts_due(source) or MAX_SLOTS)
+        if source.needs:
+            room = min(room, max(1, self._devices.free_slots(source.needs)))
+        room *= source.batch_size
         if self._downloading:
             room -= self._awaited_downloads(source, room, now)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
@@ -743,7 +897,7 @@ class WorkerState[T: Entry]:
         if now >= source.expected_until or source.is_moving:
             return free
         self._wake_by(source.expected_until)
-        return free - source.need * min(room, source.credit + source.settling)
+        return free - source.need * math.ceil(min(room, source.credit + source.settling) / source.batch_size)
 
     def _awaited_downloads(self, source: Source[T], room: int, now: float) -> int:
         """Return the number of free slots to keep for a queue's downloading tasks instead of requesting more tasks.
@@ -821,7 +975,12 @@ class WorkerState[T: Entry]:
             self._wake_by(now + RECHECK_S)
             return
 
-        self._reserve(suspect)
+        if suspect.needs:
+            suspect.reservation = self._devices.reserve(suspect.needs)
+            if suspect.reservation is None:
+                self._settle(suspect, "stop", NotRun("other tasks are holding the devices that it needs"), now)
+                return
+        self._reserve_for(suspect)
         self._move(suspect, "prepare")
         self._instructions.append(("prepare", suspect))
 
@@ -931,10 +1090,11 @@ class WorkerState[T: Entry]:
             if source.is_stored:  # A prefetched task would hold a permit, and would go ahead of other keys.
                 continue
             slots = self._slots_for(source)
+            busy = 1.0 if source.needs else utilization  # Idle cores would not make its tasks start sooner.
             if self._refill_s:
-                wanted = adjust_remote_lookahead(source, slots, utilization, self._refill_s)
+                wanted = adjust_remote_lookahead(source, slots, busy, self._refill_s)
             else:
-                wanted = adjust_lookahead(source, slots, utilization, self._utilization)
+                wanted = adjust_lookahead(source, slots, busy, self._utilization)
             if any(task.subscription.source is source for task in self._downloading):
                 wanted = min(wanted, source.lookahead)  # More prefetched tasks would only wait for their downloads.
             # A remote worker may become idle only in a later measurement than the one in which its credit ran out.
@@ -989,7 +1149,8 @@ class WorkerState[T: Entry]:
         if source.credit <= 0:  # The broker probably has more tasks.
             source.waited_at = now
         self._move(task, "start")
-        self._instructions.append(("run", task))
+        if task.batch is None:
+            self._instructions.append(("run", task))
 
     def _settle(self, task: T, trigger: str, outcome: Outcome, now: float) -> None:
         self._move(task, trigger)
@@ -1034,6 +1195,11 @@ class WorkerState[T: Entry]:
         self.budget.reserve(task.amount)
 
     def _release(self, task: T) -> None:
+        if task.batch is not None:
+            del task.batch.members[task]
+            task.batch = None
+        if task.reservation is not None and task.stage in ("queued", "preparing"):
+            task.reservation.release()
         if task.has_capacity:
             task.has_capacity = False
             source = task.subscription.source
@@ -1065,6 +1231,14 @@ class WorkerState[T: Entry]:
 
     def _wake_by(self, time: float) -> None:
         self.wake_at = min(self.wake_at, time)
+
+
+def _presume[T: Entry](source: Source[T]) -> None:
+    """Assume that a queue's hidden tasks are like the next waiting one."""
+    task = source.waiting[0]
+    source.need = task.amount
+    source.needs = task.needs
+    source.grouping = task.grouping
 
 
 def _is_next_pinned[T: Entry](source: Source[T]) -> bool:

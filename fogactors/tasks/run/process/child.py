@@ -38,6 +38,7 @@ from fogactors.errors import (
 from fogactors.logs.output import capture_output, renew_capture
 from fogactors.logs.records import configure_logging, prevent_implicit_logging
 from fogactors.payloads.private import AttemptDirectory, current_directory
+from fogactors.tasks.define.devices import GPU, Device, held_devices
 from fogactors.tasks.define.middleware import Execution, installed
 from fogactors.tasks.define.registry import Registry, process_tasks
 from fogactors.tasks.define.resources import ProcessResources
@@ -66,6 +67,7 @@ from fogactors.tasks.run.process.frames import (
     ResourceFailed,
     Response,
     RunTask,
+    UseDevices,
     encode,
 )
 from fogactors.tasks.run.process.interrupts import ignore_signal, interrupts
@@ -247,6 +249,17 @@ def _handle(command: Command, resources: ProcessResources) -> Reply:
         case LimitThreads():
             native_threads.limit(command.count)
             return ChildReady()
+        case UseDevices():
+            _use(command.devices)
+            return ChildReady()
+
+
+def _use(devices: tuple[Device, ...]) -> None:
+    gpus = [device.name for device in devices if device.kind == GPU]
+    if gpus:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
+    visible = (replace(device, index=gpus.index(device.name)) if device.kind == GPU else device for device in devices)
+    held_devices.set(tuple(visible))
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from msgspec import Struct
 from fogactors import errors
 from fogactors.logs.records import LogStyle
 from fogactors.tasks.define.context import AttemptInfo
+from fogactors.tasks.define.devices import Device
 from fogactors.tasks.define.retry import Classified
 from fogactors.tasks.run.interception import Stamp
 from fogactors.wire import operations
@@ -62,6 +63,12 @@ class LimitThreads(Struct, frozen=True, array_like=True, tag="threads"):
     count: int
 
 
+class UseDevices(Struct, frozen=True, array_like=True, tag="devices"):
+    """The command to use only the given devices, for the rest of the child's life."""
+
+    devices: tuple[Device, ...]
+
+
 class OpenResource(Struct, frozen=True, array_like=True, tag="open"):
     """The command to open a resource for the task named `name`. The resource stays open until the child exits."""
 
@@ -96,7 +103,7 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
 
 
 class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
-    """The reply to a successful `Initialize`, `ImportModule`, `LimitThreads` or `OpenResource`."""
+    """The reply to a successful `Initialize`, `ImportModule`, `LimitThreads`, `UseDevices` or `OpenResource`."""
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
@@ -346,7 +353,7 @@ class Response(Struct, frozen=True, array_like=True, tag="response"):
     error: RelayedError | None = None
 
 
-Command = ImportModule | LimitThreads | OpenResource | RunTask
+Command = ImportModule | LimitThreads | UseDevices | OpenResource | RunTask
 Outcome = Done | Mismatched | Failed
 Reply = ChildReady | ResourceFailed | Outcome
 

@@ -35,6 +35,7 @@ from fogactors.errors import (
     TimeLimitExceeded,
 )
 from fogactors.tasks.define.context import AttemptInfo
+from fogactors.tasks.define.devices import Device
 from fogactors.tasks.define.resources import CLOSE_S
 from fogactors.tasks.define.retry import MAX_DELAY_S
 from fogactors.tasks.define.task import RelayTarget
@@ -56,6 +57,7 @@ from fogactors.tasks.run.process.frames import (
     Request,
     ResourceFailed,
     RunTask,
+    UseDevices,
     decode_reply,
     encode,
 )
@@ -95,6 +97,7 @@ class _Child:
         self.loaded: set[str] = set()
         self.jobs = 0
         self.threads = 1
+        self.devices: tuple[Device, ...] = ()
         self.is_reusable = True
         self.is_interrupted = False
         self.fresh_mb = 0.0
@@ -330,6 +333,7 @@ class ProcessPool:
         memory_mb: float | None = None,
         about: AttemptInfo = AttemptInfo(),
         resources: Sequence[str] = (),
+        devices: tuple[Device, ...] = (),
         service: RelayTarget | None = None,
         delivery: DeliveryInfo | None = None,
     ) -> Outcome:
@@ -347,6 +351,7 @@ class ProcessPool:
                 imported modules, which use at least 30 MiB.
             about: Information about the attempt.
             resources: The names of the resources to open before the time limit starts.
+            devices: The devices that the task holds. A process never changes them, because CUDA cannot.
             service: The task's service.
             delivery: The details of the task's message, for middleware.
 
@@ -361,13 +366,16 @@ class ProcessPool:
         steps = current_steps.get()
         job = RunTask(module, name, args, about, traceparent(), delivery)
         async with self._slots:
-            child = await self._lease(name, resources, memory_mb)
+            child = await self._lease(name, resources, devices, memory_mb)
             if child is None:
                 child = await self._start(module, memory_mb)
             try:
                 child.task_id = about.id
                 with child.process.enforcing_permit():
                     await self._limit_threads(child, max(1, int(cpu)))
+                    if devices != child.devices:
+                        await self._configure(child, UseDevices(devices))
+                        child.devices = devices
                     outcome = await self._load(child, job, memory_mb)
                     if outcome is None:
                         await self._open(child, job, resources, timeout, memory_mb)
@@ -400,7 +408,9 @@ class ProcessPool:
 
     # -- Child lifecycle
 
-    async def _lease(self, name: str, resources: Sequence[str], memory_mb: float | None) -> _Child | None:
+    async def _lease(
+        self, name: str, resources: Sequence[str], devices: tuple[Device, ...], memory_mb: float | None
+    ) -> _Child | None:
         """Return an idle process that has enough memory for a task, or free memory for a new one and return `None`."""
         caches = () if name in self._leaking else (name,)
 
@@ -409,7 +419,7 @@ class ProcessPool:
             return len(open_resources), name in child.cache_mb
 
         # Unlike `reverse=True`, reversing the list puts the most recently used child first among equals.
-        for child in sorted(self._idle, key=rank)[::-1]:
+        for child in sorted((child for child in self._idle if child.devices == devices), key=rank)[::-1]:
             if child not in self._idle:  # Another task took this child while we were waiting for a process to exit.
                 continue
             if self._closed or not child.check_idle():
@@ -461,11 +471,14 @@ class ProcessPool:
     async def _limit_threads(self, child: _Child, count: int) -> None:
         if count == child.threads or THREADS_VARIABLE in os.environ:
             return
+        await self._configure(child, LimitThreads(count))
+        child.threads = count
+
+    async def _configure(self, child: _Child, command: LimitThreads | UseDevices) -> None:
         with anyio.move_on_after(self._start_s) as timeout:
-            await child.ask(LimitThreads(count))
+            await child.ask(command)
         if timeout.cancelled_caught:
             raise StartFailed(f"the child process {child.process.pid} did not reply within {self._start_s:g} s")
-        child.threads = count
 
     async def _load(self, child: _Child, job: RunTask, memory_mb: float | None) -> Failed | None:
         """Import the application's setup modules, and then the task's module."""
