@@ -235,7 +235,7 @@ class ServiceInternals:
             handle = await self.submit(TaskCall(work.task.options(id=work_id), work.args))
             return handle.id
         flow = chain(work) if isinstance(work, TaskCall) else cast("Flow[Any]", work)
-        await self.send(lambda client: client.flow_submission(flow, work_id).run())
+        await self.send(lambda client: client.flow_submission(flow, work_id).run(is_repeatable=True))
         return work_id
 
     def check_owner(self, task: TaskDef[..., Any]) -> None:

@@ -4,8 +4,9 @@ import copy
 import functools
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
+from fogactors.tasks.define.batch import WHOLE_SUFFIX, BatchTaskDef, ItemResult, WholeBatch
 from fogactors.tasks.define.registry import Registry
 from fogactors.tasks.define.retry import PermanentError
 from fogactors.tasks.define.task import TaskDef
@@ -69,6 +70,9 @@ class FailingRegistry(Registry):
         if definition.mode == "process":
             return definition  # `FailingPool` injects the failures for these tasks.
         failing = copy.copy(definition)
+        if definition.batching is not None:
+            cast("BatchTaskDef[Any, Any]", failing).whole = _FailingBatch(definition, self._failures)
+            return failing
         raise_next = self._failures.raise_next
         fn = definition.fn
         name = definition.name  # The message may have a former name.
@@ -87,6 +91,21 @@ class FailingRegistry(Registry):
         return failing
 
 
+class _FailingBatch(WholeBatch):
+    """A batch in which each injected failure replaces the result of one item."""
+
+    def __init__(self, item: TaskDef[..., Any], failures: Failures) -> None:
+        super().__init__(item)
+        self._failures = failures
+
+    def _result_of(self, value: object, *, inline: bool) -> ItemResult:
+        try:
+            self._failures.raise_next(self._item.name)
+        except Exception as error:
+            value = error
+        return super()._result_of(value, inline=inline)
+
+
 class FailingPool(ProcessPool):
     """A process pool that checks for an injected failure before it runs a task."""
 
@@ -95,7 +114,7 @@ class FailingPool(ProcessPool):
         self._failures = failures
 
     async def run(self, module: str, name: str, args: bytes, **options: Any) -> Outcome:
-        self._failures.raise_next(name)
+        self._failures.raise_next(name.removesuffix(WHOLE_SUFFIX))
         for resource in self._failures.replaced_resources.intersection(options.get("resources", ())):
             raise PermanentError(
                 f"the test has replaced resource {resource}, but task {name} has process=True and would open the real "

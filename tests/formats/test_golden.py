@@ -76,6 +76,8 @@ Its tasks stayed in the broker, and its records expire. `test_data_directory.py`
 
 PRIVATE = (
     # The processes of one worker always run the same version.
+    "fogactors.tasks.define.batch.",
+    "fogactors.tasks.define.devices.",
     "fogactors.tasks.run.process.",
     "fogactors.runtime.workers.",
     "fogactors.logs.records.LogStyle",

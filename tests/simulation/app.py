@@ -26,6 +26,7 @@ from fogactors import (
     Throttled,
     WaitTimeout,
     chain,
+    current_devices,
     query,
 )
 from tests.simulation.history import History
@@ -264,6 +265,31 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
 
     app.workflow = app.service.task(name="workflow")(workflow)
     app.limited_workflow = app.service.task(name="limited_workflow", at_once=1)(workflow)
+
+    def occupy(units: float):
+        async def on_devices(job: str, seconds: float, ctx: Context = Context()) -> int:
+            with history.running("on devices", job, ctx.id, ctx.attempt) as run:
+                run.notes["shares"] = {device.name: min(1, units) for device in current_devices()}
+                await asyncio.sleep(seconds)
+                return run.number
+
+        return app.service.task(name=f"on_{units}_devices", needs={"gpu": units})(on_devices)
+
+    app.on_devices = [occupy(units) for units in (0.5, 1, 2)]
+
+    async def batched(items: list[tuple[str, int, str]]) -> list[int | Exception]:
+        with history.running("batched", items[0][0]) as run:
+            run.notes["shares"] = {device.name: 1 for device in current_devices()}
+            await asyncio.sleep(0.05)
+            if any(trait == "raises" for _, _, trait in items):
+                raise PlannedFailure
+            return [PlannedFailure() if trait == "fails" else 2 * number for _, number, trait in items]
+
+    batch_options = ({}, {"needs": {"gpu": 1}}, {"per": "items"})
+    app.batched = [
+        app.service.task(name=f"batched_{number}", batch=4, within_s=0.1, **options)(batched)
+        for number, options in enumerate(batch_options)
+    ]
 
     @task(at_once=AT_ONCE, per="key")
     async def limited(job: str, seconds: float, key: int, ctx: Context = Context()) -> int:

@@ -53,6 +53,8 @@ class Guarantee(StrEnum):
     THROTTLED = "A task that raises `Throttled` runs again without using an attempt"
     DEBOUNCE = "With `debounce_s`, a key's newest task runs after the quiet period"
     CANCEL_KEY = "Cancelling a key cancels the tasks that it has so far, and no others"
+    DEVICES = "No device is ever overcommitted"
+    BATCH = "Each item of a batch gets its own outcome, and a bad item uses no attempt of the others."
     CAPACITY = "With `--concurrency N`, a worker has capacity for exactly N tasks"
     KEY = "Submissions with the same task name, arguments and idempotency key create only one task"
     UNIQUE = 'With `unique="args"`, submissions with equal arguments create only one task'
@@ -112,6 +114,7 @@ def check_history(history: History, plan: Plan, quiet_at: float, lost_ticks: Ite
     `lost_ticks` has the IDs of the scheduled tasks that have reached the crash limit.
     """
     _check_at_once(history)
+    _check_devices(history)
     for name in ("paced", "paced fairly"):
         _check_rate(history, name, plan.latency_s)
     _check_capacity(history, plan.concurrency // plan.processes)
@@ -138,6 +141,15 @@ def _check_at_once(history: History) -> None:
     for runs in by_key.values():
         for group in _overlaps(runs, AT_ONCE):
             history.require(False, Guarantee.AT_ONCE, group[-1].job, f"concurrent runs: {', '.join(map(str, group))}")
+
+
+def _check_devices(history: History) -> None:
+    active: list[Run] = []
+    for run in (run for run in history.runs if run.notes.get("shares")):
+        active = [*(each for each in active if each.stopped > run.started), run]
+        for name in run.notes["shares"]:
+            load = sum(each.notes["shares"].get(name, 0) for each in active if each.process.node == run.process.node)
+            history.require(load <= 1, Guarantee.DEVICES, run.job, f"{run} raised the load of {name} to {load}")
 
 
 def _check_rate(history: History, name: str, latency_s: float) -> None:

@@ -81,6 +81,7 @@ def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
         run.system.up.directory if run.system.up else nullcontext(),
         run.system.caches,
         patch("fogactors.payloads.cache._open", run.system.local_cache),
+        patch("fogactors.tasks.run.devices.machine_unit", run.system.device),
         # Delete idle payloads at once, so that deletions race with faults and with new uploads of the same payloads.
         patch.object(Settings, "timings", Timings(payload_idle_s=0.0, horizon_s=5.0)),
         patch.object(Clients, "read_backlogs", lambda _: run.system.read_backlogs()),

@@ -40,6 +40,7 @@ from fogactors.service.worker import serve, workload_of
 from fogactors.store.pending import FOREVER_S
 from fogactors.store.results import CANCELLED, result_key
 from fogactors.store.sites import DEFAULT_MAX_RATE, Enrollment
+from fogactors.tasks.run.devices import Unit
 from fogactors.wire.sites import site_login, site_topology
 from tests.simulation.app import SITE, build
 from tests.simulation.database import InlineOutbox
@@ -64,6 +65,18 @@ LOW_RATE = 1
 """The site's quota in every second run, in messages per second. It must delay messages without losing any."""
 STOP_S = 60.0
 """The time limit for a process to exit after SIGTERM: the sum of the drain timeouts for tasks, events and actors."""
+
+
+class SharedUnit(Unit):
+    """A device whose locks are released when their process dies."""
+
+    def __init__(self, views: dict[Process, Unit]) -> None:
+        super().__init__()
+        self._views = views
+
+    def _lock(self, slices: range) -> bool:
+        held = (other for process, view in self._views.items() if process.is_alive for other in view.held)
+        return all(slices.stop <= other.start or other.stop <= slices.start for other in held)
 
 
 class System:
@@ -98,6 +111,7 @@ class System:
         self.worker_exits: list[float] = []
         self.up = Up(self, self._serve) if plan.uses_up else None
         self.caches = TemporaryDirectory(prefix="fogactors-simulation-")
+        self._devices: dict[tuple[str, str], dict[Process, Unit]] = {}
         self._open_cache = cache(lambda process: Cache(Path(self.caches.name, process.node)))
         self._rng = self.world.rng("system")
         self._skews = {node: self._rng.uniform(-plan.skew_s, plan.skew_s) for node in self.nodes}
@@ -122,6 +136,8 @@ class System:
             "FOGACTORS_EXECUTOR__CONCURRENCY": str(concurrency),
             "FOGACTORS_PROBE__PORT": "0",
         }
+        if process.node in self.workers[:2]:  # A third worker has no devices.
+            env["FOGACTORS_NODE__PROVIDES"] = "gpu=0,1"
         if process.node == SITE:
             env |= dict.fromkeys(("FOGACTORS_BUS__URL", "FOGACTORS_STORE__URL"), f"memory://{SITE}-{process.pid}")
             env["FOGACTORS_UPLINK__TOKEN"] = encode_token(f"amqp://{site_login(SITE)}:{PASSWORD}@broker/%2F")
@@ -142,6 +158,12 @@ class System:
     def local_cache(self, *_: object) -> Cache:
         """Return the payload cache of the current process. Each node has a separate directory."""
         return self._open_cache(self.world.current)
+
+    def device(self, _kind: str, name: str) -> Unit:
+        """Return the current process's view of one of its node's devices."""
+        process = self.world.current
+        views = self._devices.setdefault((process.node, name), {})
+        return views.setdefault(process, SharedUnit(views))
 
     def stored_payloads(self) -> list[str]:
         """Return the keys and the files that hold payloads or describe them."""

@@ -518,6 +518,36 @@ class Series(Operation):
         return has_exit or any(self.history.outages(node, resources, since, until) for node in self.system.workers)
 
 
+class TaskOnDevices(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        task = self.rng.choice(self.app.on_devices).options(priority=self.rng.choice(PRIORITIES))
+        return task.submit(self.job, self.seconds)
+
+    def check_runs(self) -> None:
+        super().check_runs()
+        for run in self.runs():
+            self.require(run.notes["shares"], Guarantee.DEVICES, f"{run} had no device")
+
+
+class BatchedItems(Series):
+    """Items that share batches with those of other operations. Some fail, and some make their whole batch fail."""
+
+    async def run(self) -> None:
+        task = self.rng.choice(self.app.batched).options(priority=self.rng.choice(PRIORITIES))
+        self.traits = self.rng.choices(("", "fails", "raises"), (10, 1, 1), k=self.rng.choice((1, 3, 9)))
+        calls = [task.call((self.job, number, trait)) for number, trait in enumerate(self.traits)]
+        await self.wait(await self.app.service.submit_many(calls))
+
+    def is_valid(self, result: TaskResult) -> bool:
+        return result.state in ("succeeded", "failed")
+
+    def check_runs(self) -> None:
+        for number, (trait, result) in enumerate(zip(self.traits, self.results, strict=True)):
+            expected = "failed PlannedFailure" if trait else f"succeeded {2 * number}"
+            is_right = result.state == "worker_lost" or _describe(result) == expected
+            self.require(is_right, Guarantee.BATCH, f"item {number} {_describe(result)}")
+
+
 class OrderedTasks(Series):
     """Tasks with one key and `at_once=1`. Each is submitted when the previous one has entered the list."""
 
@@ -1299,6 +1329,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
         *(OrderedTasks, TwoTenants, LatestFrames, DebouncedEdits, ThrottledTasks),
         *(OverriddenKey, LoweredLimit, WeightedTenants, CancelledTenant),
     ),
+    "devices": (TaskOnDevices, BatchedItems),
     "keys": (KeyedTask, UniqueTask, RepeatedId),
     "schedules": (PlainTask,),  # The workers submit the scheduled runs, which compete with these tasks.
     "cancellation": (CancelledTask, CancelledTask, CancelledFlow),

@@ -93,7 +93,9 @@ ALLOWED = {
         HOLDERS: "zpopmin zremrangebyscore",
     },
     "fog:steps:a": {
-        EXECUTORS: "exists hdel hget hset hsetnx pexpire",
+        EXECUTORS: "exists hdel hget hgetall hkeys hset hsetnx pexpire",
+        RECORDERS: "hget hset",
+        SUBMITTERS: "exists hkeys pexpire pttl",
         EVICTORS: "pttl unlink",
         PURGERS: "hdel hget pexpire pttl",
     },
@@ -105,7 +107,13 @@ ALLOWED = {
     },
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:bodies": {f"{EXECUTORS} operator": FAIR_QUEUES},
-    "fog:limit:tasks": {f"{EXECUTORS} operator": FAIR_QUEUES, SUBMITTERS: "hget", "operator": "hscan"},
+    "fog:limit:tasks": {f"{EXECUTORS} operator": FAIR_QUEUES, RECORDERS: "hget", "operator": "hscan"},
+    "fog:limit:dismissed:a": {f"{EXECUTORS} operator": FAIR_QUEUES, RECORDERS: "zadd", "dlq-reaper": "zrange"},
+    "fog:limit:cancelled": {
+        f"{EXECUTORS} operator": FAIR_QUEUES,
+        "submitter task-submitter": "zadd zcard zrange zrem zscore",
+    },
+    "fog:limit:overrides": {f"{EXECUTORS} operator": f"{FAIR_QUEUES} hscan", "submitter task-submitter": "hscan"},
     "fog:limit:states": {
         f"{EXECUTORS} operator": FAIR_QUEUES,
         "operator dlq-reaper": "hget hgetall zrange",

@@ -114,6 +114,24 @@ async def test_poison_item_is_the_only_dead_letter(poison):
     assert sum(each.state == "succeeded" for each in outcomes) == 40
 
 
+async def test_injected_failure_affects_one_item():
+    lab = Lab()
+    async with lab.testing() as fog:
+        fog.fail_next(lab.double, ValueError())
+        assert sorted(each.state for each in await lab.outcomes(range(3))) == ["failed", "succeeded", "succeeded"]
+
+
+async def test_batch_is_not_divided_when_its_executor_is_killed():
+    lab = Lab(run_s=5)
+    async with lab.testing() as fog:
+        handles = await lab.service.submit_many(map(lab.double.call, range(8)))
+        await eventually(lambda: lab.batches, "the batch")
+        for tier in fog.tiers.names:
+            fog.kill(f"tier-executor-{tier}")
+        await lab.service.results(handles, timeout=60)
+    assert [len(batch) for batch in lab.batches] == [8, 8]
+
+
 async def test_raised_retry_applies_to_all_items():
     lab = Lab()
     lab.raising = {1: Retry(reason="the database is down")}
@@ -189,6 +207,7 @@ async def test_direct_call_takes_a_list_and_a_submission_takes_an_item():
 
 async def single(number: int) -> list[int]: ...
 async def pair(numbers: list[int], factor: int) -> list[int]: ...
+async def optional(numbers: list[int] = ()) -> None: ...
 async def with_context(numbers: list[int], ctx: Context = Context()) -> None: ...
 
 
@@ -197,6 +216,7 @@ async def with_context(numbers: list[int], ctx: Context = Context()) -> None: ..
     [
         (single, {"batch": 2}, "takes a list"),
         (pair, {"batch": 2}, "with batch="),
+        (optional, {"batch": 2}, "without a default"),
         (with_context, {"batch": 2}, "no Context"),
         (pair, {"batch": 0}, "from 1 to"),
         (pair, {"batch": 2, "within_s": 600}, "within_s"),

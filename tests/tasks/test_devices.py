@@ -71,6 +71,20 @@ async def test_tasks_that_wait_for_a_device_do_not_delay_others():
         await lab.service.results(await lab.service.submit_many(plain.call() for _ in range(50)), timeout=2)
 
 
+@pytest.mark.virtual_time
+async def test_large_task_does_not_block_the_child_of_a_task_that_holds_a_device():
+    lab = Lab()
+
+    @lab.service.task(needs={"gpu": 1})
+    async def parent() -> None:
+        await lab.pair.options(priority="high").submit()
+        await anyio.sleep(1)
+        await (await lab.whole.submit()).result(timeout=10)
+
+    async with lab.testing():
+        await (await parent.submit()).result(timeout=20)
+
+
 async def test_stuck_thread_keeps_its_device():
     lab, release, started = Service("lab"), threading.Event(), []
 

@@ -137,6 +137,8 @@ class FlowHooks(ExecutorHooks):
         try:
             args = from_json(task.args, dict[str, Raw])
             item_type = None if parameter is None else paged_type(parameter.type)
+            if item_type is not None and held.definition.batching:  # The items of a batch share one context.
+                raise TaskResultError("an item of a batch cannot have the type Results; use a list instead")
             if item_type is not None:
                 if await self._is_ahead(task, flow_id, task.after):
                     return Postponed(backoff_for_hops(task.hops))

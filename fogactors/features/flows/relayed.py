@@ -26,6 +26,7 @@ class FlowOutline(Struct, frozen=True):
     nodes: list[FlowNode]
     headers: Headers | None = None
     traceparent: str | None = None
+    is_repeatable: bool = False
 
     def prepare(self, create: Callable[[Flow[Any], str], FlowSubmission[Any]]) -> FlowSubmission[Any]:
         """Return the submission that `create` prepares from the flow and its ID. It does not repeat the hooks."""
@@ -40,6 +41,7 @@ class RelayedSubmission[R]:
         self._plan = Plan(flow)
         self._name = flow.name
         self._send = send
+        self._is_repeatable = False
         head = FlowHead(id=id_, name=flow.name, created=utc_now(), correlation_id=correlation_id() or id_)
         self._whole = as_task(head)
         self.hooks = sending(self._whole, flow.name, is_flow=True)
@@ -47,7 +49,8 @@ class RelayedSubmission[R]:
     def load(self) -> None:
         """Do nothing, because the receiver checks the steps."""
 
-    async def run(self) -> None:
+    async def run(self, *, is_repeatable: bool = False) -> None:
+        self._is_repeatable = is_repeatable
         async with self.hooks:
             await self.add(next(self.batches()))
 
@@ -56,7 +59,9 @@ class RelayedSubmission[R]:
 
     async def add(self, batch: list[FlowNode]) -> None:
         whole = self._whole
-        await self._send(FlowOutline(whole.id, self._name, batch, whole.headers, whole.traceparent))
+        await self._send(
+            FlowOutline(whole.id, self._name, batch, whole.headers, whole.traceparent, self._is_repeatable)
+        )
 
     async def abort(self, error: BaseException) -> None:
         """Do nothing, because the receiver aborts a flow that it fails to submit."""

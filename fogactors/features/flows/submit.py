@@ -10,7 +10,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.core.scopes import background
-from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
+from fogactors.errors import BusUnavailable, MessageTooLarge, StoreError, StoreFull, StoreUnavailable
 from fogactors.features.flows.advance import Advancer, as_task, failure_of
 from fogactors.features.flows.define import Flow, Plan, Planned
 from fogactors.features.flows.handle import FlowClient, FlowHandle
@@ -85,7 +85,7 @@ class FlowSubmission[R](Protocol):
 
     hooks: Sending | nullcontext[None]
 
-    async def run(self) -> None: ...
+    async def run(self, *, is_repeatable: bool = False) -> None: ...
     def load(self) -> None: ...
     def batches(self) -> Iterator[list[FlowNode]]: ...
     async def add(self, batch: list[FlowNode]) -> None: ...
@@ -125,14 +125,19 @@ class Submission[R]:
         self._has_started = False
         self._is_finished = False
 
-    async def run(self, batch_size: int = PAGE) -> None:
-        """Submit the whole flow. Raises the same errors as `Flow.submit`."""
+    async def run(self, batch_size: int = PAGE, *, is_repeatable: bool = False) -> None:
+        """Submit the whole flow. Raises the same errors as `Flow.submit`.
+
+        If the submission `is_repeatable`, an outage or an interruption does not fail the flow.
+        """
         async with self.hooks:
             try:
                 for batch in self.batches(batch_size):
                     await self.add(batch)
             except BaseException as error:
-                await self.abort(error)
+                is_transient = isinstance(error, StoreUnavailable | BusUnavailable) or not isinstance(error, Exception)
+                if not (is_repeatable and is_transient):
+                    await self.abort(error)
                 raise
 
     def load(self) -> None:

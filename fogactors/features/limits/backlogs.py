@@ -18,6 +18,7 @@ from fogactors.wire.operations import TaskStatus
 REPORTED_KEYS: Final = 5
 """The maximum number of keys to report for each limit."""
 
+_OVERDUE: Final = LuaScript("limits/overdue")
 _BACKLOGS: Final = LuaScript("limits/backlogs")
 _STATES: Final = LuaScript("limits/states")
 
@@ -110,6 +111,11 @@ async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
         if backlog.waiting or backlog.suspended or backlog.keep_latest or backlog.is_partial:
             backlogs.append(backlog)
     return tuple(backlogs)
+
+
+async def has_overdue_tasks(store: Store, late_s: float) -> bool:
+    """Return whether any suspended task has been due for `late_s` seconds."""
+    return bool(await _OVERDUE.run(store.transport, "find overdue tasks", late_s=late_s, durable=False))
 
 
 async def count_waiting(store: Store, queues: Collection[str]) -> int:

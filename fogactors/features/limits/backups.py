@@ -169,7 +169,9 @@ class Backups:
             if finding == "lost":
                 lost.append(task)
             elif finding != "finished":
-                stored[task.entry.id] = task
+                # Only a copy that has waited can detect that its steps are lost.
+                if task.entry.has_waited or not stored.get(task.entry.id, task).entry.has_waited:
+                    stored[task.entry.id] = task
                 on_unfinished(task.entry)
         await self.publish(new_id, list(stored.values()))
         await self.publish("", lost)  # The store does not know this ID, so the next sweep tries again.

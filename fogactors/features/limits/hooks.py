@@ -170,7 +170,8 @@ class LimitHooks(ExecutorHooks):
             per=limit.per,
             label=key.label,
             rule=rule_of(limit),
-            created=position_of(task, task.created) if limit.per else None,
+            # A replay is a new request, so an earlier cancellation of its key does not apply.
+            created=position_of(task, task.created) if limit.per and not task.generation else None,
             # A retried or delayed task must not replace the tasks that were submitted after it.
             position=position_of(task, task.created) if limit.keep_latest else None,
             expires_s=expires_s,

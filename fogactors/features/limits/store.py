@@ -149,6 +149,7 @@ LIMIT_GRANTS: Final[RedisGrants] = {
     ),
     (*EXECUTORS, "submitter", "task-submitter", "operator"): (f"~{OVERRIDES} +hscan",),
     ("site-gateway",): (f"~{KEY_STATES} +hget",),
+    ("dlq-reaper",): (f"~{DISMISSED}* +zrange",),
     ("operator",): (f"~{TASKS} +hscan",),
     ("dlq-reaper", "metrics-sink", "operator"): (f"~{LIMITS} ~{KEY_STATES} ~{SIZES} ~{LISTS} +hget +hgetall +zrange",),
 }

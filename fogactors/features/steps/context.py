@@ -249,7 +249,7 @@ class Context(AttemptContext):
             raise TaskDefinitionError(f"wait {name!r} is inside a step; call it from the task's function instead")
         if offloadable_task() is not None:
             raise UsageError(f"wait {name!r}: a task with offload=True cannot wait, because it may run at the center")
-        return Waits(self.id, self._fingerprint, client, self.log)
+        return Waits(self.id, self._fingerprint, self._generation, client, self.log)
 
     def _running(self) -> AbstractContextManager[None]:
         if not hasattr(self, "_suspender"):

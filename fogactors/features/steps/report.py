@@ -87,5 +87,6 @@ def _describe_wait(
     while field_of(REJECTION, round_, kind, name) in fields:
         round_ += 1
     has_elapsed = kind == "sleep" and until is not None and until <= now
-    state = "finished" if has_elapsed or field_of(VALUE, round_, kind, name) in fields else "pending"
+    has_failed = kind == "run" and field_of(VALUE, 1, kind, name) in fields
+    state = "finished" if has_elapsed or has_failed or field_of(VALUE, round_, kind, name) in fields else "pending"
     return TaskStep(name=shown, kind=kind, state=state, since=since, until=until, child=waits[max(waits)].child or None)

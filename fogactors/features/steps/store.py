@@ -13,6 +13,7 @@ A step's name has no control characters, so the fields of waits start with a tab
 | `\\twoken` | A marker that is set if a signal or a result has arrived while the task was not suspended |
 
 A wait starts at round 0. The next one starts when it rejects a signal, or learns more about the work that it runs.
+If that work fails, its outcome is the value of the round that is one higher than the task's generation.
 """
 
 import math

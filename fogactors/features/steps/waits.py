@@ -26,6 +26,7 @@ from fogactors.tasks.define.task import TaskCall, Work
 from fogactors.tasks.run.process.relay import StepClient
 from fogactors.util.units import span
 from fogactors.wire.calls import BAD_VALUE, reason
+from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskResult
 
@@ -46,7 +47,10 @@ class ChildService(TaskClient, Protocol):
 class Waits:
     """The polls of one task's waits."""
 
-    def __init__(self, task_id: str, fingerprint: str | None, client: StepClient, log: logging.Logger) -> None:
+    def __init__(
+        self, task_id: str, fingerprint: str | None, generation: int, client: StepClient, log: logging.Logger
+    ) -> None:
+        self._generation = generation
         self._task_id = task_id
         self._fingerprint = fingerprint
         self.client = client
@@ -121,7 +125,7 @@ class Waits:
 
         value = await self.client.get(self._task_id, value_field)
         if value is None:
-            result = await self._find_result(name, work_id, service)
+            result = await self._outcome(name, work_id, service)
             if isinstance(result, Pending):
                 return result
             if result.skipped:
@@ -130,6 +134,17 @@ class Waits:
             value = bytes(await encoded_value(source, result)).decode()
             value = await self.client.put(self._task_id, value_field, value)
         return decode_encoded(handle, Raw(value))
+
+    async def _outcome(self, name: str, work_id: str, service: ChildService) -> TaskResult | Pending:
+        """Return the outcome of the work. A failure is final until this task is replayed, even if the work is."""
+        field = self._field(VALUE, 1 + self._generation, "run", name)
+        stored = await self.client.get(self._task_id, field)
+        if stored is None:
+            result = await self._find_result(name, work_id, service)
+            if isinstance(result, Pending) or (result.state == "succeeded" and not result.skipped):
+                return result
+            stored = await self.client.put(self._task_id, field, encode(result).decode())
+        return decode(stored.encode(), TaskResult)
 
     async def _submit(self, name: str, work: Work[Any], service: ChildService) -> str:
         """Submit the work, unless an earlier poll has done so, and return its ID.

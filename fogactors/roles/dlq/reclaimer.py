@@ -25,7 +25,7 @@ from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.actors.store import HOLDER
 from fogactors.features.flows.store import FlowStore
-from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.backlogs import has_overdue_tasks, limit_backlogs
 from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.features.steps.store import StepStore
 from fogactors.payloads.index import PayloadIndex
@@ -145,7 +145,7 @@ class Reclaimer(Actor[None]):
 
     async def _places_in_store(self, now_ms: int) -> dict[str, Occupancy]:
         """Return the state of the fair queues, the actors' mailboxes and timers, the outboxes and the sites."""
-        is_waiting: dict[str, bool] = {}
+        is_waiting = {"suspended tasks": await has_overdue_tasks(self._store, LATE_S)}
         for limit in await limit_backlogs(self._store):
             is_waiting[f"limit {limit.service} {limit.task}"] = limit.waiting > 0
 

@@ -349,8 +349,9 @@ async def _submit(call: RelayedCall, client: Client) -> str | RelayedError:
 async def _send(operation: SendMessage, client: Client) -> None:
     match operation.kind:
         case "flow":
-            submission = decode(operation.message, FlowOutline).prepare(client.flow_submission)
-            await submit_in_worker(submission.run)
+            outline = decode(operation.message, FlowOutline)
+            submission = outline.prepare(client.flow_submission)
+            await submit_in_worker(lambda: submission.run(is_repeatable=outline.is_repeatable))
         case "event":
             await client.publish(decode(operation.message, EventMessage))
         case "tell":

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
+from inspect import Parameter
 from types import UnionType
 from typing import Any, Final, NamedTuple, Union, cast, get_args, get_origin
 
@@ -19,6 +20,7 @@ from fogactors.wire.signatures import Function
 MAX_BATCH: Final = 10_000
 DEFAULT_WITHIN_S: Final = 0.02
 MAX_WITHIN_S: Final = 60.0
+WHOLE_SUFFIX: Final = " (batch)"
 
 
 class Batching(NamedTuple):
@@ -100,9 +102,10 @@ class BatchTaskDef[T, R](TaskDef[[T], R]):
         self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions, batching: Batching
     ) -> None:
         super().__init__(function, name, module, mode, settings)
-        if self.contexts or len(function.parameters) != 1:
+        defaults = [parameter.default for parameter in function.parameters.values()]
+        if self.contexts or len(defaults) != 1 or defaults[0] is not Parameter.empty:
             raise function.definition_error(
-                "with batch=, the function takes one list and any resources, but no Context; "
+                "with batch=, the function takes one list without a default, and any resources, but no Context; "
                 "combine an item's values in a tuple or a dataclass"
             )
         self.batching = batching
@@ -125,7 +128,7 @@ class WholeBatch(TaskDef[..., Any]):
 
     def __init__(self, item: TaskDef[..., Any]) -> None:
         vars(self).update(vars(item))
-        self.name = f"{item.name} (batch)"
+        self.name = item.name + WHOLE_SUFFIX
         self.fn = self._call_async if item.mode == "async" else self._call
         self._item = item
 

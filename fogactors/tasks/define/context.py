@@ -111,6 +111,7 @@ class AttemptContext(ProgressReporter):
     __slots__ = (
         "_directories",
         "_fingerprint",
+        "_generation",
         "_steps",
         "attempt",
         "correlation_id",
@@ -156,6 +157,7 @@ class AttemptContext(ProgressReporter):
         self.log = logging.getLogger(name)
         self._steps: set[str] = set()
         self._fingerprint: str | None = None
+        self._generation = 0
         self._directories = DirectoryFinder()
 
     @property
@@ -183,6 +185,7 @@ class AttemptContext(ProgressReporter):
         """
         context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due, about.node)
         context._fingerprint = about.fingerprint
+        context._generation = about.generation
         context.origin = about.origin
         keep(about.id, context)
         return context

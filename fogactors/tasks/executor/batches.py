@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from fogactors.tasks.define.batch import ItemResult, decode_results, encode_items
 from fogactors.tasks.define.retry import reason_of
-from fogactors.tasks.executor.attempt import Attempt
+from fogactors.tasks.executor.attempt import Attempt, intercept_task
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
     Crashed,
@@ -41,6 +42,7 @@ class BatchRun:
     """
 
     attempt: Attempt
+    jobs: Jobs
     batch: HeldTask
     slot: TaskSlot
     last_start: float
@@ -48,6 +50,8 @@ class BatchRun:
 
     async def run(self, items: Sequence[HeldTask]) -> None:
         """Determine the outcome of each item that has not been stopped."""
+        if self.jobs.is_closed:  # An async function reports the cancellation of its job as a failure.
+            raise asyncio.CancelledError
         items = [item for item in items if item.outcome is None]
         if not items:
             return
@@ -59,6 +63,9 @@ class BatchRun:
             return
 
         self.batch.task = replace(items[0].task, args=encode_items([item.task.args for item in items]))
+        self.batch.interceptor = intercept_task(
+            self.batch.task, items[0].delivery.queue, items[0].definition, is_started=True
+        )
         outcome = await self.attempt.call(self.batch, self.slot)
         if len(items) == 1:
             items[0].output = self.batch.output
@@ -83,7 +90,7 @@ class BatchRun:
 
     async def _record(self, items: list[HeldTask], results: list[ItemResult]) -> None:
         uploads: list[tuple[HeldTask, ItemResult]] = []
-        for item, result in zip(items, results, strict=True):
+        for item, result in list(zip(items, results, strict=True)):
             if result.failure is not None:
                 self.outcomes[item] = self.attempt.apply_retry_policy(item, result.failure)
             elif self.attempt.uploader.is_needed(result.value):

@@ -136,7 +136,7 @@ class CrashCounter:
 
     def other_starts(self, cause: object) -> list[AttemptStart]:
         """Return the registrations, except the one for the attempt that runs in the asyncio task `cause`."""
-        registered = [start for held, start in self._registered.items() if held.job is not cause]
+        registered = [start for held, start in self._registered.items() if (held.batch or held).job is not cause]
         return [*self._to_release, *registered]
 
     async def register(self, held: HeldTask, *, unless_finished: bool = False) -> bool:

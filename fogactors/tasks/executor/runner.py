@@ -141,10 +141,8 @@ class Runner:
             if item.outcome is None:
                 self._mark_started(item, now)
         self._emit(BatchStarted(**batch.event_fields(self._worker, now), service=self._service, size=len(batch.items)))
-        if installed:
-            batch.interceptor = intercept_task(batch.task, batch.delivery.queue, batch.definition, is_started=True)
 
-        run = BatchRun(self._attempt, batch, slot, batch.since + self._config.max_wait_s(batch.limit_s))
+        run = BatchRun(self._attempt, self._jobs, batch, slot, batch.since + self._config.max_wait_s(batch.limit_s))
         try:
             await run.run(batch.items)
         except asyncio.CancelledError:

@@ -276,6 +276,8 @@ class WorkerState[T: Entry]:
         self._wake = wake
         self._fixed_lookahead = fixed_lookahead
         self._devices = devices or Devices()
+        self._pinning: dict[T, None] = {}
+        """The tasks that have been suspended while they hold devices."""
         self._batches: dict[T, None] = {}
         self._open_batches: dict[Grouping, T] = {}
         self._policy = SchedulingPolicy()
@@ -479,7 +481,10 @@ class WorkerState[T: Entry]:
             self._resuming.pop(task, None)
             self._move(task, "suspend")
             self._release(task)
-            self._end_isolation(task)  # End the isolation, or the task that this one is waiting for could never run.
+            for each in task.members or [task]:  # Otherwise, the task that this one is waiting for could never run.
+                self._end_isolation(each)
+            if task.reservation is not None:
+                self._pinning[task] = None
 
     def resume(self, task: T) -> None:
         """Request capacity for a suspended task. A `resume` instruction is issued when the task can continue."""
@@ -518,11 +523,13 @@ class WorkerState[T: Entry]:
         """Record the end of a batch, and the outcome of each of its members."""
         del self._batches[batch]
         self._exit(batch, is_stuck=is_stuck)
+        batch.stage = "done"
         for task, outcome in outcomes.items():
             self.finished(task, outcome, now)
 
     def _exit(self, task: T, *, is_stuck: bool) -> None:
         self._stop_resuming(task)
+        self._pinning.pop(task, None)
         if is_stuck:
             self.stuck[task] = None
             if task.has_capacity:
@@ -681,6 +688,7 @@ class WorkerState[T: Entry]:
         want = None
         awaited = NONE
         busy_kinds: set[str] = set()
+        without_devices: list[Source[T]] = []
         while undecided:
             source, blockers = self._policy.choose(undecided, free)
             if source is None:
@@ -693,6 +701,7 @@ class WorkerState[T: Entry]:
             if source.needs and not self._secure_devices(source, busy_kinds, now):
                 undecided.remove(source)
                 contenders.remove(source)  # It must not keep other executors waiting.
+                without_devices.append(source)
                 continue
 
             if not source.waiting:
@@ -705,7 +714,7 @@ class WorkerState[T: Entry]:
                 undecided.remove(source)
                 continue
 
-            self._policy.record_start(source, contenders, free)
+            self._policy.record_start(source, contenders + without_devices, free)
             free -= source.need
             self._start_next(source, now)
             if source.grouping is not None:  # The batch may have taken the tasks of other queues too.
@@ -744,7 +753,9 @@ class WorkerState[T: Entry]:
         kinds = [kind for kind, _ in source.needs]
         reservation = self._devices.reserve(source.needs) if busy_kinds.isdisjoint(kinds) else None
         if reservation is None:
-            busy_kinds.update(kinds)
+            # A suspended task may be waiting for one of those queues, and a stuck thread may never exit.
+            pinned = {kind for task in (*self._pinning, *self.stuck) for kind, _ in task.needs}
+            busy_kinds.update(kind for kind in kinds if kind not in pinned)
             self._wake_by(now + DEVICE_POLL_S)
             self._recheck_devices(source, now)
         elif source.waiting:
@@ -805,19 +816,20 @@ class WorkerState[T: Entry]:
 
     def _start_next(self, source: Source[T], now: float) -> None:
         task = source.waiting.popleft()
-        self._reserve_for(task)
+        self._reserve_for(task, now)
         self._start(task, now)
         if task.grouping is not None and task.batch is not None:
             self._open_batches[task.grouping] = task.batch  # This closes any earlier one.
             self._fill(task.batch, now)
 
-    def _reserve_for(self, task: T) -> None:
+    def _reserve_for(self, task: T, now: float) -> None:
         """Reserve the capacity for a task, or for a new batch that has the task as its first member."""
         if task.grouping is None:
             self._reserve(task)
             return
         batch = task.new_batch()
         batch.stage = "preparing"
+        batch.queued_at = min(task.queued_at, now)  # `wake` sets a later time.
         task.reservation = None
         task.batch = batch
         batch.members[task] = None
@@ -965,9 +977,12 @@ class WorkerState[T: Entry]:
         if suspect.stage != "isolated":
             return
         if not budget.usable.fits(suspect.amount):
+            self._release(suspect)
             self._settle(suspect, "stop", NotRun("stuck threads are holding the capacity that it needs"), now)
             return
 
+        if suspect.needs and suspect.reservation is None:  # Another process would take them while this one drains.
+            suspect.reservation = self._devices.reserve(suspect.needs)
         has_capacity = budget.is_turn_of(self) and budget.is_idle and budget.free.fits(suspect.amount)
         if not has_capacity or not self._is_alone(suspect):
             return
@@ -975,18 +990,17 @@ class WorkerState[T: Entry]:
             self._wake_by(now + RECHECK_S)
             return
 
-        if suspect.needs:
-            suspect.reservation = self._devices.reserve(suspect.needs)
-            if suspect.reservation is None:
-                self._settle(suspect, "stop", NotRun("other tasks are holding the devices that it needs"), now)
-                return
-        self._reserve_for(suspect)
+        if suspect.needs and suspect.reservation is None:
+            self._settle(suspect, "stop", NotRun("other tasks are holding the devices that it needs"), now)
+            return
+        self._reserve_for(suspect, now)
         self._move(suspect, "prepare")
         self._instructions.append(("prepare", suspect))
 
     def _is_alone(self, suspect: T) -> bool:
         # Do not wait for suspended tasks, because they may be waiting for the isolated task.
-        return all(task is suspect or task.stage in ("suspended", "resuming", "orphaned") for task in self.tasks)
+        stages = ((task.batch or task).stage for task in self.tasks if task is not suspect)
+        return all(stage in ("suspended", "resuming", "orphaned") for stage in stages)
 
     def _return_if_overdue(self, source: Source[T], now: float) -> None:
         """Return a queue's waiting tasks to the broker if they will not start soon."""
@@ -1186,6 +1200,8 @@ class WorkerState[T: Entry]:
         self._downloading.pop(task, None)
         if task.stage == "queued":
             task.subscription.source.waiting.remove(task)
+        elif task.stage == "isolated":
+            self._release(task)
 
     def _reserve(self, task: T) -> None:
         task.has_capacity = True
@@ -1198,8 +1214,9 @@ class WorkerState[T: Entry]:
         if task.batch is not None:
             del task.batch.members[task]
             task.batch = None
-        if task.reservation is not None and task.stage in ("queued", "preparing"):
+        if task.reservation is not None and task.stage in ("queued", "preparing", "isolated"):
             task.reservation.release()
+            task.reservation = None
         if task.has_capacity:
             task.has_capacity = False
             source = task.subscription.source

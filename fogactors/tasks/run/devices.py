@@ -99,19 +99,21 @@ class Devices:
 
     Args:
         provided: The names of the units of each kind.
-        open_unit: Returns the object that tracks a unit, given its kind and name.
+        open_unit: Returns the object that tracks a unit, given its kind and name. By default, it is shared with
+            the other processes of the machine.
         is_simulated: Whether to invent the units that a task needs if there are none, as the test kit does.
     """
 
     def __init__(
         self,
         provided: Mapping[str, Sequence[str]] = frozendict(),
-        open_unit: Callable[[str, str], Unit] = machine_unit,
+        open_unit: Callable[[str, str], Unit] | None = None,
         *,
         is_simulated: bool = False,
     ) -> None:
         self._kinds = {kind: _devices_of(kind, names) for kind, names in sorted(provided.items()) if names}
         self._is_simulated = is_simulated
+        open_unit = open_unit or machine_unit
         self._units = {device: open_unit(device.kind, device.name) for each in self._kinds.values() for device in each}
 
     @property

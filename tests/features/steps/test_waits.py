@@ -181,6 +181,44 @@ async def test_run_raises_the_error_of_its_work():
     assert shop.calls == ["summarize", "TaskFailed"]
 
 
+async def test_replay_of_failed_work_does_not_change_the_branch_of_its_parent():
+    shop, calls = Service("shop"), []
+
+    @shop.task
+    async def charge() -> None:
+        calls.append("charge")
+        assert len(calls) > 1
+
+    @shop.task
+    async def order(ctx: Context = Context()) -> str:
+        try:
+            await ctx.run("charge", charge.call())
+            branch = "shipped"
+        except TaskFailed:
+            branch = "refunded"
+        await ctx.sleep("rest", 60)
+        return branch
+
+    async with shop.testing(skip_delays=False) as fog:
+        handle = await order.submit()
+        await waits_for(handle, "rest")
+        await eventually(lambda: fog.dead_letters, "a dead letter")
+        replay = replay_of(fog.dead_letters[0])
+        await fog.bus.publish(replay.exchange, replay.key, replay.message)
+        assert (await handle.result(timeout=100), len(calls)) == ("refunded", 2)
+
+
+async def test_newer_task_does_not_replace_a_resumed_one():
+    shop = Shop(debounce_s=30)
+    async with shop.testing():
+        first = await shop.until_approval()
+        second, third = [await shop.publish.submit(document) for document in "bc"]
+        await anyio.sleep(1)
+        await first.signal("approval", Decision(0))
+        assert await first.result(timeout=1) == ("posted A", 1)
+        assert [(await each.status()).state for each in (second, third)] == ["cancelled", "waiting"]
+
+
 async def test_run_returns_the_results_of_flows_files_and_returned_flows():
     shop = Service("shop")
 

@@ -38,13 +38,13 @@ local function add_again(stored, task, body)
     store(TASKS, task.id, stored)
     call('HSET', BODIES, task.id, body)
   end
-  if task.suspension then wake_task(task.id) end -- The other copy may have reached a later wait.
   return stored.position
 end
 
 -- Adds an `Entry`, unless it is already stored. Returns its position, or 0 if the task must stay in the broker.
 local function add(task, body)
   local stored = load(TASKS, task.id, 'key')
+  if stored and task.suspension then wake_task(task.id) end -- This copy may have reached a later wait, or replace it.
   if stored then return stored.digest == task.digest and add_again(stored, task, body) or 0 end
 
   local limit = load_limit(limit_name_of(task.key))

@@ -111,7 +111,7 @@ local function key_due(key)
   local state, limit = load_key(key)
   local due = quota_due(own_quota(key))
   if not limit.is_fair then due = math.max(due, limit.paused_until or 0) end
-  if (limit.debounce or 0) > 0 and state.newest_at then
+  if (limit.debounce or 0) > 0 and state.newest_at and not state.resumed then
     local latest = limit.debounce_max > 0 and state.oldest_at + limit.debounce_max or math.huge
     due = math.max(due, math.min(state.newest_at + limit.debounce, latest))
   end

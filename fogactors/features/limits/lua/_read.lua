@@ -15,10 +15,10 @@ end
 
 local function list_prefix(key, queue) return key .. '\n' .. queue .. '\n' end
 
--- Returns the first task in one of a key's lists, or nil if the list is empty.
-local function head_of(key, queue, call)
+-- Returns the first task in one of a key's lists, after `skipped` others, or nil if there is none.
+local function head_of(key, queue, call, skipped)
   local prefix = list_prefix(key, queue)
-  local member = call('ZRANGE', LISTS, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX', 'LIMIT', 0, 1)[1]
+  local member = call('ZRANGE', LISTS, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX', 'LIMIT', skipped or 0, 1)[1]
   local level, position, id = string.match(member or '', '^(%d)(%d+) (.*)', #prefix + 1)
   return id and {level = tonumber(level), position = tonumber(position), id = id}
 end

@@ -33,6 +33,7 @@ local function place(task)
     task.expires = nil
     if was_woken(task.id) then task.suspension = nil end
   end
+  task.is_resumed = task.has_waited
   task.wake_at = task.suspension and now + task.suspension.delay_s or nil
   store(TASKS, task.id, task)
   if task.wake_at then

@@ -60,6 +60,7 @@ local function update_list(command, task)
   local state, limit = load_key(task.key)
   state.waiting = state.waiting + change
   add_count(state.queues, task.queue, change)
+  if task.is_resumed then add_count(state, 'resumed', change) end
   add_count(limit.queues, task.queue, change)
   if state.round and not state.queues[task.queue] then
     call('ZREM', turns_of(limit_name_of(task.key), task.queue), task.key)
@@ -76,16 +77,25 @@ local function watch(task)
   if is_watched(task) then dismiss(task, math.min(task.expires or math.huge, now + (task.review_s or math.huge))) end
 end
 
--- Dismisses the oldest tasks of a key until only `keep_latest` are waiting.
+-- Returns the first task in one of a key's lists that has not been suspended, or nil.
+local function first_replaceable(key, queue)
+  for skipped = 0, states[key].queues[queue] - 1 do
+    local head = head_of(key, queue, call, skipped) or corrupt(LISTS)
+    local task = load(TASKS, head.id, 'key') or corrupt(TASKS)
+    if not task.is_resumed then return task end
+  end
+end
+
+-- Dismisses the oldest tasks of a key until only `keep_latest` are waiting. Resumed tasks have already started.
 local function replace_oldest(key)
   local state, limit = load_key(key)
-  while limit.keep_latest > 0 and state.waiting > limit.keep_latest do
-    local oldest
+  while limit.keep_latest > 0 and state.waiting - (state.resumed or 0) > limit.keep_latest do
+    local task
     for queue in pairs(state.queues) do
-      local head = head_of(key, queue, call) or corrupt(LISTS)
-      if not oldest or head.position < oldest.position then oldest = head end
+      local first = first_replaceable(key, queue)
+      if first and (not task or first.position < task.position) then task = first end
     end
-    local task = oldest and load(TASKS, oldest.id, 'key') or corrupt(TASKS)
+    if not task then corrupt(TASKS) end
     if not update_list('ZREM', task) then corrupt(TASKS) end
     task.is_replaced = true
     store(TASKS, task.id, task)
