@@ -13,13 +13,13 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, remote_store
 from fogactors.errors import ConfigError
-from fogactors.ops.formats import backlog_text, count_of, offloaded_text
+from fogactors.ops.formats import backlog_text, count_of, devices_text, offloaded_text
 from fogactors.ops.nodes import condition_of, forget_nodes, lost_nodes, read_nodes
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.util.units import span
-from fogactors.wire.monitoring import Heartbeat, NodeState
+from fogactors.wire.monitoring import Heartbeat, NodeState, sum_batches
 
 EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_LOST: Final = 1
@@ -100,6 +100,7 @@ def _node_cells(node: NodeState, now: datetime) -> dict[str, str | Text]:
         "round trip": span(node.round_trip_s),
         "cpu": _percent(node.cpu_percent),
         "memory": _percent(node.memory_percent),
+        "devices": devices_text(node.devices),
         "labels": ",".join(node.labels),
         "backlog": backlog_text(node.uplink) if node.uplink else "",
         "offloaded": offloaded_text(node.uplink),
@@ -119,8 +120,10 @@ def _percent(value: float | None) -> str:
 
 
 def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
-    """Print the heartbeat table, followed by a warning for each node with clock skew. `now` is the store's time."""
+    """Print the processes, their batches, and a warning for each node with clock skew. `now` is the store's time."""
     create_console().print(heartbeat_table(beats, now))
+    if any(beat.batches for beat in beats):
+        create_console().print("", batch_table(beats))
     wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_WARNING_S}
     for node, skew_s in wrong.items():
         print_line(f"{node}: {skew_text(skew_s)}; synchronize it, for example with NTP")
@@ -144,4 +147,12 @@ def heartbeat_table(beats: Sequence[Heartbeat], now: datetime) -> PlainTable:
         timing = (f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s")
         cells = (beat.node, beat.role, *timing, *load, str(beat.process or ""), ",".join(beat.labels))
         table.add_row(*cells[: len(headers)])
+    return table
+
+
+def batch_table(beats: Sequence[Heartbeat]) -> PlainTable:
+    """Return a table with a row for each task that the running processes have run in batches."""
+    table = PlainTable("task", "batches", "mean size", numbers=("batches", "mean size"))
+    for name, counts in sum_batches(beats).items():
+        table.add_row(name, f"{counts.batches:,}", f"{counts.mean_size:,.1f}")
     return table

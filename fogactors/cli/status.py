@@ -13,7 +13,7 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json
 from fogactors.cli.dlq_output import age
-from fogactors.cli.nodes import heartbeat_table, node_table
+from fogactors.cli.nodes import batch_table, heartbeat_table, node_table
 from fogactors.cli.part_options import AtSite, run_at_site
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.features.history.unfinished import UnfinishedTasks
@@ -80,6 +80,8 @@ def view(snapshot: SystemStatus) -> RenderableType:
         parts += [Text(), node_table(snapshot.nodes, snapshot.at)]
     if snapshot.processes:
         parts += [Text(), heartbeat_table(snapshot.processes, snapshot.at)]
+        if any(beat.batches for beat in snapshot.processes):
+            parts += [Text(), batch_table(snapshot.processes)]
     if snapshot.queues:
         shown = unfolded(snapshot.queues.queues)
         parts += [Text(), queue_table(shown, snapshot.queues.delayed), *map(_line, consumer_lines(shown))]

@@ -39,13 +39,14 @@ from fogactors.console.pages import Query, Values, View
 from fogactors.errors import BusUnavailable, ConfigError, DeadLetterMissing, FogError, PayloadLost, StoreError
 from fogactors.features.history.index import FINAL_STATES, ROWS
 from fogactors.ops import formats
-from fogactors.ops.formats import backlog_text, count_of, memory_text, offloaded_text
+from fogactors.ops.formats import backlog_text, count_of, devices_text, memory_text, offloaded_text
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.overrides import override_text
 from fogactors.ops.problems import problems_with_areas
 from fogactors.util.clock import loop_time
 from fogactors.util.text import printable
 from fogactors.util.units import local_zone, number, span
+from fogactors.wire.monitoring import sum_batches
 
 HERE: Final = Path(__file__).parent
 UPDATE_S: Final = 1.0
@@ -99,6 +100,7 @@ class ConsoleApp:
         )
         filters: Any = (formats.clock, formats.indented, number, span, formats.unix, memory_text)
         filters += (formats.described, formats.limit_text, backlog_text, offloaded_text, condition_of, count_of)
+        filters += (devices_text, sum_batches)
         filters += (formats.release_text, formats.transfer_text, override_text, shlex.quote)
         shared: Any = {
             "url": self._url,

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from fogactors.tasks.define.devices import implies_label
 from fogactors.tasks.define.placement import Placement
 from fogactors.tasks.define.routes import placement_of
 from fogactors.tasks.define.tiers import Amount
@@ -37,7 +38,8 @@ class Fleet:
 
         def is_eligible(beat: Heartbeat) -> bool:
             runs_service = service in beat.services or (is_plain and _is_named_after(beat, service))
-            return runs_service and placement.suits(self._tiers_of(beat), size_of(beat), (beat.node, *beat.labels))
+            labels = (placement.label,) if has_label(beat, placement.label) else ()
+            return runs_service and placement.suits(self._tiers_of(beat), size_of(beat), labels)
 
         return [beat for beat in self.heartbeats if is_eligible(beat)]
 
@@ -74,6 +76,12 @@ def _is_named_after(beat: Heartbeat, service: str) -> bool:
     tiers = ("", *beat.tier.split(","))
     executors = ("-".join(filter(None, ("tier-executor", tier, service))) for tier in tiers)
     return beat.role == f"{WORKER}{service}" or beat.role in executors
+
+
+def has_label(beat: Heartbeat, label: str) -> bool:
+    """Return whether a worker has a label, including those that its node and its devices imply."""
+    is_site = beat.role == "site"  # A site takes only the central tasks that specify its name.
+    return label in (beat.node, *beat.labels) or (not is_site and implies_label(beat.devices, label))
 
 
 def size_of(beat: Heartbeat) -> Amount:

@@ -1,6 +1,7 @@
 """Format times, counts, reports and JSON for the console and the CLI."""
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import accumulate
@@ -13,7 +14,7 @@ from fogactors.payloads.references import describe
 from fogactors.util.text import MAX_JSON_DEPTH, printable_json
 from fogactors.util.units import UNITS_S, format_size, local_zone, span
 from fogactors.wire.calls import BAD_VALUE
-from fogactors.wire.monitoring import LimitBacklog, SiteTransfer, StoreMemory, UplinkReport
+from fogactors.wire.monitoring import DeviceUsage, LimitBacklog, SiteTransfer, StoreMemory, UplinkReport
 from fogactors.wire.releases import release_name
 
 MIN_LISTED_BYTES: Final = 1 << 16
@@ -135,3 +136,11 @@ def count_of(number: int, noun: str) -> str:
 def is_or_are(number: int) -> str:
     """Return the verb that agrees with a count."""
     return "is" if number == 1 else "are"
+
+
+def devices_text(devices: Sequence[DeviceUsage]) -> str:
+    """Return the reserved and the total units of each kind, such as `gpu 0.5/2`."""
+    shares: dict[str, list[float]] = {}
+    for device in devices:
+        shares.setdefault(device.kind, []).append(device.reserved)
+    return ", ".join(f"{kind} {round(sum(each), 2):g}/{len(each)}" for kind, each in sorted(shares.items()))

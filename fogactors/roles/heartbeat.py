@@ -32,10 +32,10 @@ from fogactors.roles.process_record import ProcessRecorder
 from fogactors.roles.restarts import RestartTracker
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.store.outage import ComponentOutage
-from fogactors.tasks.events import QuarantineEnded, TaskIsolated, WorkerQuarantined, WorkerStuck
+from fogactors.tasks.events import BatchStarted, QuarantineEnded, TaskIsolated, WorkerQuarantined, WorkerStuck
 from fogactors.util.stacks import thread_stack
 from fogactors.util.threads import run_abandonable
-from fogactors.wire.monitoring import Heartbeat, Load, UplinkReport
+from fogactors.wire.monitoring import BatchCounts, Heartbeat, Load, UplinkReport
 
 TICK_S: Final = 0.2
 """The interval in seconds at which the event loop signals that it is responsive."""
@@ -253,8 +253,8 @@ class _Condition(NamedTuple):
 class _HeartbeatThread:
     """The thread that writes heartbeats and monitors the event loop.
 
-    The event loop writes `loads`, `restarts`, `stopped`, `is_leaving` and `_reconnects`, and the thread only reads
-    them. The thread writes `error`. It never waits for the loop, and calls `emit` to pass events to it.
+    The event loop writes `loads`, `restarts`, `stopped`, `is_leaving`, `_batches` and `_reconnects`, and the thread
+    only reads them. The thread writes `error`. It never waits for the loop, and calls `emit` to pass events to it.
     """
 
     def __init__(self, context: RoleContext, loop: asyncio.AbstractEventLoop, emit: Callable[[object], None]) -> None:
@@ -269,13 +269,16 @@ class _HeartbeatThread:
         self.error: Exception | None = None
         self._context = context
         self._clock = context.store.clock
+        self._batches: dict[str, BatchCounts] = {}
         self._reconnects = 0
 
     def on_event(self, event: object) -> None:
-        """Record a failed actor or a broker reconnection. The event loop calls this method."""
+        """Record a failed actor, a batch or a broker reconnection. The event loop calls this method."""
         self.restarts.on_event(event)
         if isinstance(event, ActorStarted) and event.incarnation > 1 and event.path.endswith("/link"):
             self._reconnects += 1
+        elif isinstance(event, BatchStarted):
+            self._batches[event.name] = self._batches.get(event.name, BatchCounts()) + BatchCounts(1, event.size)
 
     def _run(self) -> None:
         try:
@@ -353,6 +356,7 @@ class _HeartbeatThread:
             missing_permission=context.store.loss.missing_permission,
             services=context.services,
             labels=context.labels,
+            batches=self._batches.copy(),
             instance=context.instance,
             uplink=context.uplink.report,
             process=context.part.number,
@@ -372,7 +376,7 @@ class _HeartbeatThread:
 
 def _problem_tasks(load: Load) -> tuple[str, ...]:
     stuck = Counter(load.stuck).elements()  # Each name is repeated by its count.
-    return (*load.quarantined, *load.isolated, *stuck)
+    return (*load.quarantined, *load.isolated, *load.missing_devices, *stuck)
 
 
 class HeartbeatActor(Actor[Any]):
@@ -390,7 +394,7 @@ class HeartbeatActor(Actor[Any]):
                 loop.call_soon_threadsafe(self.ctx.emit, event)
 
         self._heartbeat = _HeartbeatThread(self._context, loop, emit)
-        observed = (*RestartTracker.EVENTS, ActorStarted)
+        observed = (*RestartTracker.EVENTS, ActorStarted, BatchStarted)
         self._unsubscribe = self.ctx.system.events.subscribe(self._heartbeat.on_event, lambda kind: kind in observed)
         self._heartbeat.thread.start()
 

@@ -14,6 +14,7 @@ from fogactors.features.actors.turn import current_turn
 from fogactors.features.messaging.rpc_reply import decode_reply
 from fogactors.parts import required
 from fogactors.service.connection import ServiceConnection
+from fogactors.tasks.define.devices import needs_label
 from fogactors.tasks.define.handle import Handle
 from fogactors.tasks.define.registry import Registry
 from fogactors.tasks.define.resources import Resource, Use
@@ -220,6 +221,9 @@ class ServiceInternals:
         self.check_owner(task)
         encoded = call_of(task, args, kwargs).args
         names = [node.name for node in await self.service.nodes(task.settings.on)]
+        if task.settings.needs:
+            equipped = {node.name for node in await self.service.nodes(needs_label(task.settings.needs))}
+            names = [name for name in names if name in equipped]
         handles = await self.submit_many(TaskCall(task.for_node(name), encoded) for name in names)
         return dict(zip(names, handles, strict=True))
 

@@ -31,6 +31,7 @@ lazy from fogactors.service.in_process import report_unfinished
 lazy from fogactors.service.service import Service
 lazy from fogactors.service.worker import serve, workload_of
 lazy from fogactors.tasks.run.devices import Devices
+lazy from fogactors.wire.monitoring import DeviceUsage
 
 _log: Final = logging.getLogger("fogactors.service")
 
@@ -215,7 +216,8 @@ async def open_with_worker(
     node = program.settings.node
     async with _open_clients(service, program.settings, program) as client, AsyncExitStack() as worker:
         client.drain = worker.aclose
-        client.only_node = Node(node.name, node.labels)
+        devices = tuple(DeviceUsage(kind, name) for kind, names in node.devices.items() for name in names)
+        client.only_node = Node(node.name, node.labels, devices=devices)
         client.scheduler = ScheduleClient(client.store, program.test_clock)
         with service.internals.connection.pinned():
             await worker.enter_async_context(serve(service, program, jobs))

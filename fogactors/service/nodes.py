@@ -6,6 +6,8 @@ from msgspec.structs import replace
 from fogactors.errors import StoreUnavailable
 from fogactors.store import Store
 from fogactors.store.results import RESULT_PREFIX
+from fogactors.tasks.define.devices import implies_label
+from fogactors.wire.monitoring import DeviceUsage, sum_devices
 
 
 class Node(Struct, frozen=True):
@@ -18,6 +20,8 @@ class Node(Struct, frozen=True):
         memory_mb: The memory of its largest worker in MiB, or `None` if unknown.
         is_site: Whether the node is an edge site, which takes only the central tasks that specify its name.
         is_online: Whether the node has a current heartbeat. Only enrolled sites are listed while they are offline.
+        devices: The devices that its workers provide, and the share of each that the tasks of all services held at the
+            last heartbeat. An offline site has none.
     """
 
     name: str
@@ -26,6 +30,7 @@ class Node(Struct, frozen=True):
     memory_mb: int | None = None
     is_site: bool = False
     is_online: bool = True
+    devices: tuple[DeviceUsage, ...] = ()
 
 
 async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
@@ -49,9 +54,17 @@ async def live_nodes(store: Store, service: str, label: str | None) -> list[Node
             is_site=beat.uplink is not None,
         )
 
+    for name, node in nodes.items():
+        provided = {(device.kind, device.name) for beat in beats if beat.node == name for device in beat.devices}
+        if provided:  # The workers of other services may use the same devices.
+            usage = sum_devices(device for beat in heartbeats if beat.node == name for device in beat.devices)
+            nodes[name] = replace(node, devices=tuple(each for each in usage if (each.kind, each.name) in provided))
+
     sites = await store.sites.read()
     for site in sites.values():
         if service in site.runs:
             node = nodes.get(site.name, Node(site.name, is_site=True, is_online=False))
             nodes[site.name] = replace(node, labels=tuple(sorted(site.labels)))
-    return [node for _, node in sorted(nodes.items()) if label in (None, node.name, *node.labels)]
+    # A task cannot combine the devices of several workers.
+    equipped = {beat.node for beat in beats if label and implies_label(beat.devices, label)}
+    return [node for name, node in sorted(nodes.items()) if name in equipped or label in (None, name, *node.labels)]

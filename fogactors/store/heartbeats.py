@@ -26,7 +26,7 @@ from fogactors.store.clock import Clock
 from fogactors.store.nodes import NODES, state_of
 from fogactors.store.transport import Argument, Operations, Transport, transient, ttl_ms
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.monitoring import Heartbeat, NodeState, ProcessRecord
+from fogactors.wire.monitoring import Heartbeat, NodeState, ProcessRecord, sum_batches, sum_devices
 
 RECORD_TTL_S: Final = 86_400
 MAX_LOST_RECORDS: Final = 500
@@ -211,6 +211,9 @@ def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
         setattr(whole, name, tuple(dict.fromkeys(items)))
     whole.stuck = dict(sum((Counter(beat.stuck) for beat in beats), Counter[str]()))
     whole.too_large = {name: need for beat in beats for name, need in beat.too_large.items()}
+    whole.devices = sum_devices(device for beat in beats for device in beat.devices)
+    whole.missing_devices = {name: label for beat in beats for name, label in beat.missing_devices.items()}
+    whole.batches = sum_batches(beats)
     whole.job_problems = {job: text for beat in beats for job, text in beat.job_problems.items()}
     whole.missing_permission = max(beat.missing_permission for beat in beats)
     whole.lag_s = max(beat.lag_s for beat in beats)

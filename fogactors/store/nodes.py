@@ -23,7 +23,7 @@ from fogactors.errors import WireError
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.monitoring import Heartbeat, NodeState, SiteReport
+from fogactors.wire.monitoring import Heartbeat, NodeState, SiteReport, sum_devices
 
 NODES: Final = "fog:nodes"
 MAX_LOST: Final = 1000
@@ -102,5 +102,6 @@ def merged(records: Iterable[NodeState], heartbeats: Iterable[Heartbeat], now: d
         state = state_of(beat)
         older = running.get(beat.node, state)
         labels = tuple(sorted({*older.labels, *state.labels}))
-        running[beat.node] = replace(state, labels=labels, uplink=state.uplink or older.uplink)
+        devices = sum_devices((*older.devices, *beat.devices))
+        running[beat.node] = replace(state, labels=labels, devices=devices, uplink=state.uplink or older.uplink)
     return sorted((recorded | running).values(), key=lambda node: (not node.is_lost, node.name))

@@ -1,5 +1,7 @@
 """The messages in which processes and edge sites report their state. The rules in `messages.py` apply."""
 
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta, Struct, field
@@ -128,6 +130,52 @@ class SiteReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     failures: tuple[SiteFailure, ...] = ()
 
 
+class DeviceUsage(Struct, frozen=True):
+    """A device that a worker provides, and how much of it is in use.
+
+    Attributes:
+        kind: The kind of device, such as `gpu`.
+        name: The name of the unit on its machine, such as `0`.
+        reserved: The share of the unit that running tasks hold, from 0 to 1.
+    """
+
+    kind: Text
+    name: Text
+    reserved: Number = 0.0
+
+
+def sum_devices(usages: Iterable[DeviceUsage]) -> tuple[DeviceUsage, ...]:
+    """Combine the reports of a machine's processes, each of which includes only its own reservations."""
+    shares: defaultdict[tuple[str, str], float] = defaultdict(float)
+    for usage in usages:
+        shares[usage.kind, usage.name] += usage.reserved
+    # The reports are from different moments, so their sum can exceed the unit.
+    return tuple(DeviceUsage(kind, name, min(1.0, round(share, 3))) for (kind, name), share in shares.items())
+
+
+class BatchCounts(Struct, frozen=True):
+    """The number of batches of one task that have started, and the total number of their items."""
+
+    batches: Count = 0
+    items: Count = 0
+
+    def __add__(self, other: BatchCounts) -> BatchCounts:
+        return BatchCounts(self.batches + other.batches, self.items + other.items)
+
+    @property
+    def mean_size(self) -> float:
+        return self.items / max(1, self.batches)
+
+
+def sum_batches(beats: Iterable[Heartbeat]) -> dict[str, BatchCounts]:
+    """Return the batches of all processes, sorted by task name."""
+    totals: defaultdict[str, BatchCounts] = defaultdict(BatchCounts)
+    for beat in beats:
+        for name, counts in beat.batches.items():
+            totals[name] += counts
+    return dict(sorted(totals.items()))
+
+
 class Load(Struct, kw_only=True, omit_defaults=True):
     """The load of a worker. Heartbeats, metric reports and the replies to `inspect` all contain this report.
 
@@ -145,6 +193,8 @@ class Load(Struct, kw_only=True, omit_defaults=True):
         too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
         isolated: The names of the tasks that are running alone or waiting to run alone, because they are suspected of
             crashing their workers.
+        devices: The devices that the worker provides, with the shares that the reporting process holds.
+        missing_devices: The `needs_label` of each task in `too_large` whose devices this worker lacks, by task name.
     """
 
     tier: Text = ""
@@ -160,6 +210,8 @@ class Load(Struct, kw_only=True, omit_defaults=True):
     quarantined: tuple[Text, ...] = ()
     too_large: dict[Text, tuple[Number, Number]] = {}
     isolated: tuple[Text, ...] = ()
+    devices: tuple[DeviceUsage, ...] = ()
+    missing_devices: dict[Text, Text] = {}
 
 
 BrokerProblem = Literal[
@@ -195,6 +247,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         resource_problems: Descriptions of the resources that a worker cannot open, from its parent.
         broker_problems: A sentinel's description of each `BrokerProblem`. Readers ignore keys that they do not know.
         missing_permission: The missing permission because of which a worker's durable actors wait.
+        batches: The batches since the process started, by task name.
     """
 
     schema: str = schema_field("beat/1")
@@ -219,6 +272,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     resource_problems: tuple[Text, ...] = ()
     broker_problems: dict[Text, Text] = {}
     missing_permission: Text = ""
+    batches: dict[Text, BatchCounts] = {}
 
 
 class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):
@@ -228,6 +282,7 @@ class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):
         at: The time of the last contact, according to the store's clock.
         is_lost: Whether the node's heartbeats expired without a graceful stop.
         labels: The labels of the node's workers.
+        devices: The devices of the node's workers. A stored record has none.
         cpu_percent, memory_percent, round_trip_s, uplink: See `Heartbeat`.
         ttl_s: In a stored record, the age in seconds at which the node counts as lost.
         writer: In a stored record, the ID of the process that wrote it.
@@ -244,6 +299,7 @@ class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):
     uplink: UplinkReport | None = None
     ttl_s: Seconds = 0.0
     writer: Text = ""
+    devices: tuple[DeviceUsage, ...] = ()
 
 
 class ProcessRecord(Struct, kw_only=True, frozen=True):
@@ -312,6 +368,10 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     run: Histogram
 
 
+BATCH_BOUNDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 4096)
+"""The bucket bounds of the histograms of batch sizes."""
+
+
 class TaskTotals(Struct, kw_only=True, omit_defaults=True):
     """Cumulative statistics for one task name, since the process started.
 
@@ -319,6 +379,9 @@ class TaskTotals(Struct, kw_only=True, omit_defaults=True):
         service: The name of the service or task queue, or an empty string for a task that is defined with `@task`.
         retried: The number of failed attempts that will be retried.
         run: A histogram of the duration of each task's last attempt.
+        batch_counts: The number of batches for each of `BATCH_BOUNDS`, plus a final count for larger ones. It is empty
+            if the task has not run in a batch.
+        batch_items: The total number of items in those batches.
     """
 
     service: Text = ""
@@ -326,6 +389,8 @@ class TaskTotals(Struct, kw_only=True, omit_defaults=True):
     finished: dict[TaskState, Count] = {}
     retried: Count = 0
     run: Histogram
+    batch_counts: list[Count] = []
+    batch_items: Count = 0
 
 
 LiveKind = Literal[

@@ -9,7 +9,9 @@ from typer.testing import CliRunner
 from fogactors.cli.main import app
 from fogactors.cli.nodes import node_table, print_heartbeats
 from fogactors.runtime.observe.terminal import create_console
-from fogactors.wire.monitoring import Heartbeat, NodeState, UplinkReport
+from fogactors.store.heartbeats import merge_heartbeats
+from fogactors.store.nodes import merged
+from fogactors.wire.monitoring import BatchCounts, DeviceUsage, Heartbeat, NodeState, UplinkReport
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -62,3 +64,15 @@ def test_node_row_shows_usage_and_backlog(capsys):
         "node   state    contact  round trip  cpu  memory  backlog",
         "north  OFFLINE  8 s ago      104 ms   0%     61%  1,200 messages, 3.0 MiB, oldest 4 min",
     ]
+
+
+def test_devices_and_batches_are_summed_over_processes(capsys):
+    def process(share: float, items: int) -> Heartbeat:
+        devices = (DeviceUsage("gpu", "0", share), DeviceUsage("gpu", "1"))
+        return Heartbeat(node="n", role="w", at=NOW, devices=devices, batches={"embed": BatchCounts(1, items)})
+
+    beats = [merge_heartbeats([process(0.25, 32), process(0.25, 32)]), process(0.25, 2)]
+    create_console().print(node_table(merged((), beats, NOW), NOW))
+    print_heartbeats(beats, NOW)
+    _, node, *_, batches = capsys.readouterr().out.splitlines()
+    assert (node.split()[-2:], batches.split()) == (["gpu", "0.75/2"], ["embed", "3", "22.0"])

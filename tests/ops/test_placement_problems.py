@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from fogactors.ops.problems import problems_of
 from fogactors.ops.queues import Queues, QueueState
-from fogactors.wire.monitoring import Heartbeat
+from fogactors.wire.monitoring import DeviceUsage, Heartbeat
 from tests.ops.test_problems import NOW, REAPED, WELL, told, with_queue
 from tests.support.errors import Mentions
 
@@ -67,3 +67,32 @@ def test_task_too_large_for_one_worker_is_reported_unless_another_fits():
     small = worker(too_large={"train": (1, 8000)})
     assert told(processes=(small,)) == [Mentions("no_eligible_worker", "train", "8000 MiB")]
     assert told(processes=(small, worker("big", memory_mb=8000))) == []
+
+
+def gpus(count: int) -> tuple[DeviceUsage, ...]:
+    return tuple(DeviceUsage("gpu", str(number), 1) for number in range(count))
+
+
+def test_queue_whose_devices_are_busy_is_not_reported():
+    assert with_queue("work.lab.light@needs-gpu-2", 3, 0, worker(devices=gpus(3))) == []
+
+
+@pytest.mark.parametrize(
+    ("label", "need", "fix"),
+    [
+        ("needs-gpu-2", "with 2 gpu", "--provides gpu=0,1"),
+        ("needs-camera-1-gpu-1", "with 1 camera and 1 gpu", "--provides camera=0 --provides gpu=0"),
+    ],
+)
+def test_status_names_the_missing_devices(label, need, fix):
+    site = replace(worker("north", devices=gpus(2)), role="site")
+    beats = (worker(devices=gpus(1)), worker("edge2", devices=gpus(1)), worker("x", "shop", devices=gpus(2)), site)
+    [problem] = with_queue(f"work.lab.light@{label}", 3, 0, *beats)
+    assert problem == Mentions("no_eligible_worker", need, fix)
+    assert "label" not in problem
+
+
+def test_labeled_task_is_reported_unless_a_worker_has_its_devices():
+    plain = worker(too_large={"embed": (1, 100)}, missing_devices={"embed": "needs-gpu-1"})
+    assert told(processes=(plain,)) == [Mentions("no_eligible_worker", "embed", "--provides gpu=0")]
+    assert told(processes=(plain, worker("edge2", devices=gpus(1)))) == []

@@ -29,7 +29,7 @@ from fogactors.tasks.run.capacity import Capacity
 from fogactors.tasks.worker import build_worker
 from fogactors.testing import Fog, eventually
 from fogactors.wire.codec import encode
-from fogactors.wire.monitoring import Heartbeat
+from fogactors.wire.monitoring import DeviceUsage, Heartbeat
 from tests.support.errors import raises
 
 pytestmark = pytest.mark.virtual_time
@@ -272,6 +272,32 @@ async def test_submit_each_runs_once_on_each_matching_node():
         handles = await where.options(unique="args").submit_each()
         assert {node: await each.result(5) for node, each in handles.items()} == {"edge": "edge", "small": "small"}
         assert list(await where.options(on="gpu").submit_each()) == ["edge"]
+
+
+@pytest.mark.asyncio
+async def test_submit_each_selects_the_nodes_that_have_the_devices():
+    service = Service("lab")
+
+    @service.task(needs={"gpu": 2})
+    async def warm() -> None: ...
+
+    workers = [("pair", "lab", "01"), ("pair", "shop", "12"), ("split", "lab", "0"), ("split", "lab", "1")]
+    async with service.testing(serve=()) as fog:
+        for number, (node, name, units) in enumerate(workers):
+            devices = tuple(DeviceUsage("gpu", unit, 0.25) for unit in units)
+            beat = Heartbeat(node=node, role=f"worker{number}", at=fog.now(), services=(name,), devices=devices)
+            fog.store.execute("SET", f"fog:beat:{number}", encode(beat))
+            fog.store.execute("SADD", "fog:beats", f"fog:beat:{number}")
+        assert list(await warm.submit_each()) == ["node"]  # The test kit invents the devices.
+
+        async def use_heartbeats(client) -> None:
+            client.only_node = None
+
+        await service.internals.connection.run(use_heartbeats)
+        pair, _ = await service.nodes()
+        assert pair.devices == (DeviceUsage("gpu", "0", 0.25), DeviceUsage("gpu", "1", 0.5))
+        assert list(await warm.submit_each()) == ["pair"]
+        assert await warm.options(on="split").submit_each() == {}
 
 
 @pytest.mark.asyncio

@@ -31,7 +31,9 @@ from fogactors.wire.messages import (
 )
 from fogactors.wire.monitoring import (
     ActorCounts,
+    BatchCounts,
     ClusterChange,
+    DeviceUsage,
     Heartbeat,
     Histogram,
     KeyBacklog,
@@ -148,6 +150,8 @@ MESSAGES = {
     "site_transfer": SiteTransfer(direction="download", name="n", done=1, size=2, task_id="t"),
     "release_status": ReleaseStatus(fogactors="0.4", current="a", previous="b", order="o", stage="failed", error="e"),
     "command_output": CommandOutput(stdout="o", stderr="e", exit_code=1),
+    "device_usage": DeviceUsage("gpu", "0", 0.5),
+    "batch_counts": BatchCounts(2, 33),
     "site_problem": SiteProblem("c", "s", "i"),
     "site_failure": SiteFailure(id="d-1", name="n", at=AT, error="e", traceback="t"),
     "node-minimal": NodeState(name="north", at=AT),
@@ -320,6 +324,8 @@ MESSAGES = {
 }
 
 GOLDEN_JSON = {
+    "device_usage": b'{"kind":"gpu","name":"0","reserved":0.5}',
+    "batch_counts": b'{"batches":2,"items":33}',
     "task-minimal": b'{"schema":"task/1","id":"a-1","name":"files.digest","created":"2026-01-02T03:04:05Z"}',
     "task-full": (
         b'{"schema":"task/1","id":"a-1","name":"files.digest","args":{"path":"/x"},"priority":"high",'
@@ -509,6 +515,8 @@ GOLDEN_JSON = {
 }
 
 GOLDEN_MSGPACK = {
+    "device_usage": "83a46b696e64a3677075a46e616d65a130a87265736572766564cb3fe0000000000000",
+    "batch_counts": "82a76261746368657302a56974656d7321",
     "actor-counts": (
         "85a673746f72656404a5726561647903a7626c6f636b656402a87265747279696e6701b0626c6f636b65645f6f7574626f78657301"
     ),

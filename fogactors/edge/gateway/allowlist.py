@@ -35,7 +35,7 @@ ALLOWED: Final[Mapping[type[Struct], frozenset[str]]] = {
         (
             *Load.__struct_fields__,
             *("lag_s", "clock_skew_s", "cpu_percent", "memory_percent", "round_trip_s", "interval_s"),
-            *("failing_jobs", "restarting_actors", "process_problems", "resource_problems"),
+            *("failing_jobs", "restarting_actors", "process_problems", "resource_problems", "batches"),
         )
     ),
 }

@@ -48,6 +48,7 @@ from fogactors.features.flows.relayed import query_flow
 from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.payloads.index import Holder
 from fogactors.store.statuses import StatusUpdate
+from fogactors.tasks.define.devices import MAX_UNITS
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import to_json
@@ -295,6 +296,7 @@ class SiteSession:
             process=1,
             services=tuple(service for service in beat.services if service in enrollment.runs),
             labels=enrollment.labels,
+            devices=beat.devices[:MAX_UNITS],  # Each device is a series in the metrics.
             uplink=uplink,
         )
 

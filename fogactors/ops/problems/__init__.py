@@ -38,6 +38,7 @@ _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
     nodes.check_workers: "nodes",
     queues.check_placements: "queues",
     queues.check_task_sizes: "queues",
+    queues.check_task_devices: "queues",
     nodes.check_threads: "nodes",
     nodes.check_jobs: "nodes",
     nodes.check_restarts: "nodes",

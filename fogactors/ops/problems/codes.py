@@ -76,7 +76,7 @@ CriticalCode = Literal[
     # -- Queues
     # Messages are queued, but the queue has no consumer.
     "no_worker",
-    # No running worker has the label, CPU or memory that queued tasks need, or their site is disconnected.
+    # No running worker has the label, devices, CPU or memory that queued tasks need, or their site is disconnected.
     "no_eligible_worker",
     # A queue has reached its length or size limit. It rejects new messages or, with `overflow = "drop-head"`, drops its
     # oldest ones.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 
 from fogactors.features.messaging.groups import removal_command
-from fogactors.ops.fleet import Fleet, service_and_tier, size_of
+from fogactors.ops.fleet import Fleet, has_label, service_and_tier, size_of
 from fogactors.ops.formats import count_of, is_or_are
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.problems.codes import NEAR, Problem, service_command
@@ -15,6 +15,7 @@ from fogactors.ops.status import MIB, SystemStatus
 from fogactors.ops.topology import DeletedTopology
 from fogactors.runtime.discovery import CELERY
 from fogactors.store.damage import Damage
+from fogactors.tasks.define.devices import implies_label, needs_in, needs_text
 from fogactors.tasks.define.placement import SITE_MESSAGES, Placement
 from fogactors.tasks.define.routes import placement_of
 from fogactors.tasks.define.tiers import Amount
@@ -120,7 +121,7 @@ def check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
             continue
         needs: list[str] = []
         if placement.label:
-            needs.append(f"the label {placement.label}")
+            needs.append(_requirement(placement.label))
         if placement.least:
             needs.append(f"at least {_describe(placement.least)}")
         elif not needs or placement.size != snapshot.tiers[0]:  # Every worker serves the smallest tier.
@@ -148,6 +149,21 @@ def check_task_sizes(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"{name} is waiting for a worker with at least {need}",
                 f"No running worker is large enough; {beat.node} has {size_of(beat)}. The task is offered again later.",
                 "start a larger worker, or reduce the task's cpu or memory_mb",
+            )
+
+
+def check_task_devices(snapshot: SystemStatus) -> Iterator[Problem]:
+    # A task with both `on` and `needs` waits in the queue of `on`, and cycles like a task that is too large.
+    beats = snapshot.processes or ()
+    missing = {name: (beat, label) for beat in beats for name, label in beat.missing_devices.items() if needs_in(label)}
+    for name, (beat, label) in missing.items():
+        peers = (peer for peer in beats if not beat.services or set(peer.services) & set(beat.services))
+        if not any(implies_label(peer.devices, label) for peer in peers):
+            yield Problem(
+                "no_eligible_worker",
+                f"{name} is waiting for a worker with {_requirement(label)}",
+                f"It was delivered to {beat.node}, which lacks these devices. The task is offered again later.",
+                f"start a worker that has the task's label with {_provides_options(label)}",
             )
 
 
@@ -298,19 +314,31 @@ def _lacks_eligible_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
 
 def _why_ineligible(workers: list[Heartbeat], label: str) -> str:
     """Explain why none of a service's workers can run the queued tasks. `label` is empty if the tasks have no label."""
-    labeled = [beat for beat in workers if not label or label in (beat.node, *beat.labels)]
+    labeled = [beat for beat in workers if not label or has_label(beat, label)]
     sized = [beat for beat in labeled if beat.cpu]
     if sized:
         largest = max(sized, key=lambda beat: (beat.cpu, beat.memory_mb))
-        which = f"worker with the label {label}" if label else "worker"
+        which = f"worker with {_requirement(label)}" if label else "worker"
         return f"No running {which} is large enough; {largest.node} has {size_of(largest)}."
     if labeled or not workers:
         return "No running worker qualifies."
+    if needs_in(label):
+        return "No running worker provides enough of these devices."
     names = {name.lower(): name for beat in workers for name in (beat.node, *beat.labels)}
     similar = get_close_matches(label.lower(), names, n=1)
     if similar:
         return f"No running worker has this label; the closest match is {names[similar[0]]}."
     return "No running worker has this label."
+
+
+def _requirement(label: str) -> str:
+    """Describe a label, or the devices that it stands for."""
+    return needs_text(needs_in(label)) or f"the label {label}"
+
+
+def _provides_options(label: str) -> str:
+    units = {kind: ",".join(map(str, range(int(count)))) for kind, count in needs_in(label)}
+    return " ".join(f"--provides {kind}={names}" for kind, names in units.items())
 
 
 def _describe(least: Amount) -> str:
@@ -320,7 +348,9 @@ def _describe(least: Amount) -> str:
 
 def _placed_worker_command(service: str, placement: Placement) -> str:
     command = service_command(service)
-    if placement.label:
+    if needs_in(placement.label):
+        command += f" {_provides_options(placement.label)}"
+    elif placement.label:
         option = "-Q" if service == CELERY else "--label"
         command += f" {option} {placement.label}"
     return f"{command}    (on a suitable machine)"

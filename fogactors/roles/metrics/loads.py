@@ -47,6 +47,7 @@ def total(loads: Sequence[Load]) -> Load:
     capacities = {load.tier: load for load in loads}.values()
     amounts: dict[str, Any] = {name: round(sum(map(attrgetter(name), capacities)), 3) for name in _RESOURCES}
     amounts |= {name: sum(map(attrgetter(name), loads)) for name in _COUNTS}
+    devices = {(device.kind, device.name): device for load in loads for device in load.devices}  # These are shared too.
     return Load(
         tier=",".join(load.tier for load in capacities),
         **amounts,
@@ -55,4 +56,6 @@ def total(loads: Sequence[Load]) -> Load:
         quarantined=tuple(sorted({queue for load in loads for queue in load.quarantined})),
         too_large={name: need for load in loads for name, need in load.too_large.items()},
         isolated=tuple(sorted({name for load in loads for name in load.isolated})),
+        devices=tuple(devices.values()),
+        missing_devices={name: label for load in loads for name, label in load.missing_devices.items()},
     )

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple, Protocol, get_args
 
 from fogactors.roles.metrics.tasks import MAX_SINK_TASKS, TaskSums
 from fogactors.util.clock import monotonic
-from fogactors.wire.monitoring import LimitBacklog, NodeMetrics, ProcessTotals
+from fogactors.wire.monitoring import BATCH_BOUNDS, LimitBacklog, NodeMetrics, ProcessTotals
 
 REPORTING: Final = ("tier-executor", "dlq-reaper", "node-sentinel")
 """The roles that send reports."""
@@ -167,6 +167,8 @@ def _has_valid_buckets(process: ProcessTotals) -> bool:
         return False
     # Compare the bounds as formatted labels, because a duplicate series would make the scrape invalid.
     if len({f"{bound:g}" for bound in bounds}) < len(bounds):
+        return False
+    if any(len(task.batch_counts) not in (0, len(BATCH_BOUNDS) + 1) for task in process.tasks):
         return False
     histograms = [histogram for queue in process.queue_totals for histogram in (queue.wait, queue.run)]
     histograms += [task.run for task in process.tasks]

@@ -1,4 +1,4 @@
-"""Metrics by service and task name, and their histograms of durations.
+"""Metrics by service and task name, and their histograms of durations and batch sizes.
 
 Each process counts its own tasks, and the sink adds up the increases that it sees in their reports. The number of
 series therefore depends only on the number of names, which both sides limit.
@@ -7,9 +7,10 @@ series therefore depends only on the number of names, which both sides limit.
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Hashable
+from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from fogactors.wire.monitoring import Histogram, ProcessTotals, TaskTotals
+from fogactors.wire.monitoring import BATCH_BOUNDS, Histogram, ProcessTotals, TaskTotals
 
 MAX_PROCESS_TASKS: Final = 100
 """The maximum number of task names that a process counts separately."""
@@ -97,8 +98,11 @@ class TaskSums:
         for key, row in reported.items():
             # A new series stays at 0 until the next report, because `increase()` ignores the first value of a series.
             is_new = self._table.add(key)
+            total = self._table.row(key)
+            if row.batch_counts and not total.batch_counts:
+                total.batch_counts = [0] * len(row.batch_counts)
             if process.stopped or not is_new:
-                _add_increase(self._table.row(key), row, added.get(key) or _no_runs(key))
+                _add_increase(total, row, added.get(key) or _no_runs(key))
                 added[key] = row
 
         if not process.stopped:
@@ -126,6 +130,9 @@ def _add_increase(total: TaskTotals, current: TaskTotals, previous: TaskTotals) 
         counts=[count + max(0, after - before) for count, after, before in buckets],
         sum_s=total.run.sum_s + max(0.0, current.run.sum_s - previous.run.sum_s),
     )
+    sizes = zip_longest(total.batch_counts, current.batch_counts, previous.batch_counts, fillvalue=0)
+    total.batch_counts = [count + max(0, after - before) for count, after, before in sizes]
+    total.batch_items += max(0, current.batch_items - previous.batch_items)
 
 
 def new_histogram() -> Histogram:
@@ -138,3 +145,11 @@ def observe(histogram: Histogram, seconds: float) -> None:
     duration_s = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a duration negative.
     histogram.counts[bisect_left(BOUNDS_S, duration_s)] += 1
     histogram.sum_s += duration_s
+
+
+def observe_batch(totals: TaskTotals, size: int) -> None:
+    """Add a batch to a task's histogram of batch sizes."""
+    if not totals.batch_counts:
+        totals.batch_counts = [0] * (len(BATCH_BOUNDS) + 1)
+    totals.batch_counts[bisect_left(BATCH_BOUNDS, size)] += 1
+    totals.batch_items += size

@@ -15,10 +15,11 @@ from fogactors.features.actors.events import TurnsCommitted
 from fogactors.features.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import LoopBlocked
-from fogactors.roles.metrics.tasks import BOUNDS_S, MAX_PROCESS_TASKS, TaskTable, new_histogram, observe
+from fogactors.roles.metrics.tasks import BOUNDS_S, MAX_PROCESS_TASKS, TaskTable, new_histogram, observe, observe_batch
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
+    BatchStarted,
     DeadLetterStored,
     DuplicateResult,
     MessageDeadLettered,
@@ -98,6 +99,8 @@ class Totals:
                 observe(queue.wait, event.wait_s)
                 # Only a task that this process defines can start, so senders cannot add names of their choice.
                 self._tasks.add((event.service or "", event.name))
+            case BatchStarted():
+                observe_batch(self._tasks.row((event.service or "", event.name)), event.size)
             case TaskFinished():
                 queue = self._totals_for(event.queue_tier, event.priority)
                 for totals in (queue, self._tasks.row((event.service or "", event.name))):

@@ -19,9 +19,9 @@ from fogactors.roles.metrics.tasks import BOUNDS_S
 from fogactors.runtime.observe.http import Handler, HttpServer
 from fogactors.wire.messages import Reason, TaskState
 from fogactors.wire.monitoring import (
+    BATCH_BOUNDS,
     ActorCounts,
     ClusterCondition,
-    Histogram,
     LimitBacklog,
     Load,
     NodeMetrics,
@@ -153,13 +153,16 @@ def _tasks(rows: list[TaskTotals]) -> Iterator[Metric]:
     )
     retried = CounterMetricFamily("fogactors_service_tasks_retried", "Attempts that will be retried", labels=TASK)
     run = HistogramMetricFamily("fogactors_service_task_run_seconds", "Duration of a task's last attempt", labels=TASK)
+    batches = HistogramMetricFamily("fogactors_service_task_batch_size", "Number of items in a batch", labels=TASK)
     for row in rows:
         labels = (row.service, row.name)
         for state in get_args(TaskState):
             finished.add_metric((*labels, state), row.finished.get(state, 0))
         retried.add_metric(labels, row.retried)
-        run.add_metric(labels, _buckets(BOUNDS_S, row.run), row.run.sum_s)
-    yield from (finished, retried, run)
+        run.add_metric(labels, _buckets(BOUNDS_S, row.run.counts), row.run.sum_s)
+        if row.batch_counts:
+            batches.add_metric(labels, _buckets(BATCH_BOUNDS, row.batch_counts), row.batch_items)
+    yield from (finished, retried, run, batches)
 
 
 def _nodes(alive: list[ReceivedReport], limits: tuple[LimitBacklog, ...]) -> Iterator[Metric]:
@@ -199,6 +202,15 @@ def _fleet(nodes: tuple[NodeState, ...]) -> Iterator[Metric]:
             if measured is not None:
                 family.add_metric((node.name,), measured)
         yield family
+    devices = GaugeMetricFamily(
+        "fogactors_node_device_reserved_ratio",
+        "Share of the device that running tasks hold",
+        labels=("node", "kind", "device"),
+    )
+    for node in nodes:
+        for device in node.devices:
+            devices.add_metric((node.name, device.kind, device.name), device.reserved)
+    yield devices
     for name, description, value in _UPLINK_SERIES:
         kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
         family = kind(f"fogactors_uplink_{name}", description, labels=("node",))
@@ -350,16 +362,16 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
             requeued.add_metric(labels, queue.requeued)
             crashed.add_metric(labels, queue.crashed)
             for family, histogram in ((wait, queue.wait), (run, queue.run)):
-                family.add_metric(labels, _buckets(received.process.bounds_s, histogram), histogram.sum_s)
+                family.add_metric(labels, _buckets(received.process.bounds_s, histogram.counts), histogram.sum_s)
     yield from (started, finished, retried, requeued, crashed, wait, run)
 
 
-def _buckets(bounds_s: Sequence[float], histogram: Histogram) -> list[tuple[str, float]]:
+def _buckets(bounds: Sequence[float], counts: Sequence[int]) -> list[tuple[str, float]]:
     """Convert a histogram to the cumulative buckets that Prometheus expects."""
     buckets: list[tuple[str, float]] = []
     total = 0
-    bounds = [f"{bound_s:g}" for bound_s in bounds_s]
-    for bound, count in zip([*bounds, "+Inf"], histogram.counts, strict=True):
+    names = [f"{bound:g}" for bound in bounds]
+    for bound, count in zip([*names, "+Inf"], counts, strict=True):
         total += count
         buckets.append((bound, total))
     return buckets

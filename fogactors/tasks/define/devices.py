@@ -2,6 +2,7 @@
 
 import math
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from typing import Any, Final, cast
@@ -9,6 +10,7 @@ from typing import Any, Final, cast
 from msgspec import Struct
 
 from fogactors.errors import TaskDefinitionError
+lazy from fogactors.wire.monitoring import DeviceUsage
 
 GPU: Final = "gpu"
 KIND: Final = re.compile(r"[a-z][a-z0-9_]{0,19}")
@@ -20,6 +22,7 @@ MAX_UNITS: Final = 64
 SLICES: Final = 3600
 """The number of parts into which a unit is divided. It is a multiple of the usual denominators."""
 MIN_SHARE: Final = 0.01
+_NEEDS_LABEL: Final = re.compile(rf"needs(-{KIND.pattern}-[1-9][0-9]?){{1,{MAX_KINDS}}}")
 
 type Needs = tuple[tuple[str, float], ...]
 """The number of units of each kind that a task needs, sorted by kind. A number below 1 is a share of one unit."""
@@ -89,6 +92,21 @@ def parse_provided(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
 def needs_label(needs: Iterable[tuple[str, float]]) -> str:
     """Return the label of the workers that have enough units for a task, such as `needs-gpu-2`."""
     return "needs-" + "-".join(f"{kind}-{math.ceil(units)}" for kind, units in needs)
+
+
+def needs_in(label: str) -> Needs:
+    """Return the whole units that a `needs_label` stands for, or an empty tuple for any other label."""
+    if not _NEEDS_LABEL.fullmatch(label):
+        return ()
+    words = label.split("-")
+    return tuple(zip(words[1::2], map(int, words[2::2]), strict=True))
+
+
+def implies_label(devices: Iterable[DeviceUsage], label: str) -> bool:
+    """Return whether `label` is a `needs_label` for which a worker has enough devices."""
+    needs = needs_in(label)
+    counts = Counter(device.kind for device in devices)
+    return bool(needs) and all(counts[kind] >= units for kind, units in needs)
 
 
 def needs_text(needs: Needs) -> str:

@@ -295,7 +295,8 @@ class TaskDef[**P, R]:
     async def submit_each(self, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
         """Submit the task once for each node that is running a worker of its service, and each site that may run it.
 
-        If the task has a label, only the nodes with that label receive it::
+        If the task has a label or `needs`, only the nodes with that label and those devices receive it. The devices of
+        an offline site are unknown, so it receives no task with `needs`::
 
             handles = await digest.submit_each("ada")
             for node, handle in handles.items():

@@ -16,6 +16,7 @@ from msgspec import Struct, field
 
 from fogactors.bus.commands import process_name
 from fogactors.tasks.define.context import progress_of
+from fogactors.tasks.define.devices import needs_label
 from fogactors.tasks.define.task import TaskDef
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
@@ -24,7 +25,7 @@ from fogactors.tasks.executor.state import STARTED, WAITING, WorkerState
 from fogactors.tasks.history import JSON_BYTES
 from fogactors.tasks.requests import Activity, HeldTaskStatus
 from fogactors.wire.messages import AttemptCount, Count, Number, Priority, Seconds, Text
-from fogactors.wire.monitoring import Load
+from fogactors.wire.monitoring import DeviceUsage, Load
 from fogactors.wire.secrets import Secrets
 
 MAX_REPORTED_RUNNING: Final = 100
@@ -68,6 +69,7 @@ class Inspector:
         self._config = executor.config
         self._tier = executor.config.tiers_in(executor.tiers)[-1].name
         self._store = executor.guarded
+        self._registry = executor.registry
         self._passed_on = passed_on
         self._started = started
         self._clock = clock
@@ -82,6 +84,8 @@ class Inspector:
         size = state.budget.size
         used = state.budget.owned - state.budget.free
         too_large = self._passed_on.too_large(self._clock())
+        devices = self._config.devices
+        needs = {name: self._registry.get(name).settings.needs for name in too_large if name in self._registry}
         isolated = (state.suspect.task.name,) if state.suspect else ()
         return Load(
             tier=self._tier,
@@ -97,6 +101,10 @@ class Inspector:
             quarantined=tuple(source.queue for source in state.sources if source.is_quarantined),
             too_large={name: (need.cpu, need.memory_mb) for name, need in too_large.items()},
             isolated=isolated,
+            devices=tuple(DeviceUsage(each.kind, each.name, round(used, 3)) for each, used in devices.usage().items()),
+            missing_devices={
+                name: needs_label(need) for name, need in needs.items() if need and not devices.slots(need)
+            },
         )
 
     def inspect(self) -> Inspection:

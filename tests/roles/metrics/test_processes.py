@@ -119,3 +119,49 @@ async def test_unconsumed_metrics_reports_expire_on_broker(fog):
         await eventually(waiting, "a report waits")
         assert (await executor.stop()).code == 0
         await eventually(none, "none is left")
+
+
+LAB = """
+import asyncio
+
+from fogactors import Service
+
+lab = Service("lab")
+
+@lab.task(needs={"gpu": 0.5})
+async def hold() -> None:
+    await asyncio.sleep(600)
+
+@lab.task(needs={"gpu": 1}, batch=8)
+async def embed(texts: list[str]) -> None: ...
+
+@lab.task(needs={"camera": 1}, on="roof")
+async def photograph() -> None: ...
+
+@lab.task(needs={"gpu": 3})
+async def train() -> None: ...
+"""
+
+
+async def test_devices_and_batches_reach_the_metrics_and_status(up):
+    (up.fog.folder / "lab.py").write_text(LAB)
+    port = free_port()
+    often = {"METRICS__INTERVAL_S": "0.3", "HEARTBEAT__INTERVAL_S": "0.5"}
+    options = ("--data", "data", "--provides", "gpu=0,1", "--label", "roof")
+    await up.start("lab:lab", *options, METRICS__PORT=str(port), **often)
+    assert (await up.run("submit", "embed", "texts=a", "--service", "lab:lab")).code == 0
+    for task in ("hold", "photograph", "train"):
+        assert (await up.run("submit", task, "--service", "lab:lab", "--no-wait")).code == 0
+    wanted = {
+        ("fogactors_service_task_batch_size_bucket", "1", "lab", "lab.embed"): 1,
+        ("fogactors_node_device_reserved_ratio", "0", "gpu"): 0.5,
+        ("fogactors_node_device_reserved_ratio", "1", "gpu"): 0,
+    }
+    await shows(port, wanted)
+
+    async def is_reported() -> bool:
+        status = await up.run("status")
+        texts = ("--provides gpu=0,1,2", "--provides camera=0", "gpu 0.5/2", "mean size")
+        return all(text in status.out for text in texts)
+
+    await eventually(is_reported, "the devices, the missing ones and the batches")

@@ -7,7 +7,7 @@ import pytest
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.tasks import FIRST_REPORTS, MAX_PROCESS_TASKS, MAX_SINK_TASKS, OTHER
 from fogactors.roles.metrics.totals import Totals
-from fogactors.tasks.events import TaskFinished, TaskRejected, TaskStarted
+from fogactors.tasks.events import BatchStarted, TaskFinished, TaskRejected, TaskStarted
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.monitoring import NodeMetrics
 
@@ -126,3 +126,14 @@ def test_sink_counts_excess_names_as_other(sink):
             worker.run(f"task{node}.{number}")
         worker.report(sink, times=2)
     assert (len(finished(sink)), finished(sink)[OTHER]) == (MAX_SINK_TASKS + 1, MAX_PROCESS_TASKS)
+
+
+def test_batch_sizes_of_all_processes_are_summed(sink):
+    for node in ("a", "b"):
+        worker = Worker(node)
+        worker.run()
+        for size in (1, 3, 4, 10_000):
+            worker.totals.count(BatchStarted(**TASK, name="charge", size=size))
+            worker.report(sink, times=2)
+    [row] = sink.tasks.rows()
+    assert (row.batch_counts[:3], row.batch_counts[-1], row.batch_items) == ([2, 0, 4], 2, 20_016)
