@@ -12,7 +12,7 @@ volumes: []
 volumeMounts: []
 
 # Every component also accepts secret, env, envFrom, resources, volumes, volumeMounts, nodeSelector, tolerations,
-# affinity, podAnnotations and serviceAccountName.
+# affinity, podAnnotations, runtimeClassName and serviceAccountName.
 worker:
   replicas: 2 # Set this to null if an autoscaler manages the Deployment.
   args: [] # The arguments of `fogactors`. The default is the image's command, such as `worker shop:shop`.
@@ -24,7 +24,7 @@ worker:
     limits: {cpu: "1", memory: 1Gi}
 
 # Additional groups of workers, by name. Each inherits the keys of `worker` that it does not set. For example:
-#   gpu: {replicas: 1, args: [worker, "shop:shop", --label, gpu], nodeSelector: {accelerator: "true"}}
+#   gpu: {replicas: 1, resources: {limits: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}}}
 extraWorkers: {}
 
 reaper:

@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -182,6 +183,7 @@ class SwarmNode:
         engine: The Docker Engine version, such as 27.3.1.
         cpus: The number of CPU cores.
         memory_mb: The total memory, in MiB.
+        generic_resources: The number of units that the node advertises of each kind, such as `NVIDIA-GPU`.
     """
 
     id: str
@@ -194,6 +196,7 @@ class SwarmNode:
     cpus: float = 0.0
     memory_mb: int = 0
     labels: Mapping[str, str] = field(default_factory=dict[str, str])
+    generic_resources: Mapping[str, int] = field(default_factory=dict[str, int])
 
 
 def nodes(docker: Docker) -> list[SwarmNode]:
@@ -209,6 +212,12 @@ def _node(found: Mapping[str, Any]) -> SwarmNode:
     manager = _part(found, "ManagerStatus")
     description = _part(found, "Description")
     resources = _part(description, "Resources")
+    units = Counter[str]()
+    for resource in resources.get("GenericResources") or ():
+        if named := resource.get("NamedResourceSpec"):
+            units[named["Kind"]] += 1
+        elif counted := resource.get("DiscreteResourceSpec"):
+            units[counted["Kind"]] += counted.get("Value", 0)
     return SwarmNode(
         id=found["ID"],
         name=description.get("Hostname") or found["ID"],
@@ -220,6 +229,7 @@ def _node(found: Mapping[str, Any]) -> SwarmNode:
         cpus=resources.get("NanoCPUs", 0) / 1e9,
         memory_mb=resources.get("MemoryBytes", 0) // 1_048_576,
         labels=dict(_part(spec, "Labels")),
+        generic_resources=dict(units),
     )
 
 

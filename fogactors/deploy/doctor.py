@@ -38,13 +38,15 @@ class Need:
     """The requirements that a service has of its host.
 
     `ports` are published directly on the host. A `pinned` service has a volume on the host. `reserved` contains
-    the CPU cores and the MiB of memory that the service reserves. `tls` is whether its stack uses TLS.
+    the CPU cores and the MiB of memory that the service reserves. `generic_resources` contains the kind and the number
+    of the other units that it reserves, such as GPUs. `tls` is whether its stack uses TLS.
     """
 
     service: str
     constraints: tuple[str, ...]
     memory_mb: int = 0
     reserved: tuple[float, int] = (0.0, 0)
+    generic_resources: tuple[tuple[str, int], ...] = ()
     ports: tuple[int, ...] = ()
     pinned: bool = False
     broker: bool = False
@@ -59,6 +61,7 @@ def needs_of(stack: Stack) -> list[Need]:
             constraints=tuple(stack.constraints(name)),
             memory_mb=stack.resources(name, "limits")[1],
             reserved=stack.resources(name, "reservations"),
+            generic_resources=tuple(stack.generic_resources(name).items()),
             ports=tuple(filter(None, host_ports(service))),
             pinned=_is_pinned(stack, name),
             broker=name in stack.brokers,
@@ -159,6 +162,13 @@ def _placement(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Sw
         elif not any(node.cpus >= need.reserved[0] and node.memory_mb >= need.reserved[1] for node in places):
             text = f"reserves {need.reserved[0]:g} CPU cores and {need.reserved[1]} MiB, which none of its hosts has"
             yield SwarmFinding("error", need.service, text, is_placement=True)
+        elif not any(_has_generic_resources(node, need) for node in places):
+            units = " and ".join(f"{count} {kind}" for kind, count in need.generic_resources)
+            text = (
+                f"reserves {units}, which none of its hosts ({', '.join(node.name for node in places)}) advertises; "
+                "list the units under node-generic-resources in /etc/docker/daemon.json there, and restart Docker"
+            )
+            yield SwarmFinding("error", need.service, text, is_placement=True)
         elif need.pinned and len(places) > 1:
             names = ", ".join(node.name for node in places)
             text = (
@@ -173,6 +183,10 @@ def _placement(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Sw
         if len(services) > 1:
             text = f"runs several brokers ({', '.join(services)}); if this host fails, the cluster can lose its quorum"
             yield SwarmFinding("warning", name, text)
+
+
+def _has_generic_resources(node: SwarmNode, need: Need) -> bool:
+    return all(node.generic_resources.get(kind, 0) >= count for kind, count in need.generic_resources)
 
 
 def _size(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[SwarmFinding]:

@@ -20,6 +20,7 @@ from fogactors.deploy.secrets import RESERVED
 from fogactors.deploy.stack import (
     BUILT_IN,
     DATA_VOLUMES,
+    GPU_RESERVATION,
     SECTIONS,
     SERVERS,
     SLOT,
@@ -40,18 +41,21 @@ USER: Final = "FOGACTORS_NODE__USER"
 _MODEL: Final = "dlq-reaper"
 """The service whose logging and connection settings the added services receive."""
 _CONNECTION: Final = ("FOGACTORS_BUS__", "FOGACTORS_STORE__", "FOGACTORS_TLS__", "FOGACTORS_PAYLOADS__")
+_RESERVE_DEVICES: Final = f"to use a GPU, set deploy.resources.reservations to {GPU_RESERVATION}"
 _UNSUPPORTED: Final = {
     "build": f"use `image: ${{{IMAGE}}}` for the image of your Dockerfile, or push another image to the registry",
     "container_name": "remove it; other services reach this one by its service name",
     "depends_on": "remove it; services with other images start before those with your application's image",
     "restart": "remove it; Swarm restarts every container unless you set deploy.restart_policy",
-    "devices": "use deploy.resources.reservations.generic_resources",
+    **dict.fromkeys(("devices", "gpus", "runtime"), _RESERVE_DEVICES),
     **dict.fromkeys(("cgroup_parent", "ipc", "links", "network_mode", "pid", "privileged"), "remove it"),
     **dict.fromkeys(("security_opt", "userns_mode"), "remove it"),
     "shm_size": "mount a tmpfs volume on /dev/shm",
     "tmpfs": "use a volume with `type: tmpfs`",
 }
 """The service options that Swarm silently ignores, with advice."""
+_STOP_FIRST: Final = {"deploy": {key: {"order": "stop-first"} for key in ("update_config", "rollback_config")}}
+"""The defaults of a service with devices. A new container would wait forever for those that the old one holds."""
 _CONSTRAINT: Final = re.compile(
     r"\s*(node\.(id|hostname|ip|role|platform\.(os|arch))|(node|engine)\.labels\.[\w.-]+)\s*[=!]=\s*\S.*"
 )
@@ -160,6 +164,9 @@ def _long_syntax(service: Document, where: str, folder: Path) -> Document:
     service = without_extensions(service)
     for key in service.keys() & {"deploy", "healthcheck", "logging"}:
         service[key] = _mapping(service[key], f"{where}.{key}")
+    resources = _mapping(table(service, "deploy").get("resources"), f"{where}.deploy.resources")
+    if "devices" in _mapping(resources.get("reservations"), f"{where}.deploy.resources.reservations"):
+        raise ConfigError(f"{where}: Docker Swarm does not support reservations of devices; {_RESERVE_DEVICES}")
     for key in service.keys() & {"ports", "networks"}:
         if not (key == "networks" and isinstance(service[key], dict)):
             _list(service[key], f"{where}.{key}")
@@ -339,6 +346,9 @@ def completed(override: Document, base: Stack, replicas: Mapping[str, int]) -> D
     services = table(override, "services")
     for name in services.keys() - base.services.keys():
         services[name] = with_defaults(services[name], _defaults(name, expanded[name], model, base))
+    for name, service in services.items():
+        if table(service, "deploy", "resources", "reservations").get("generic_resources"):
+            services[name] = with_defaults(service, _STOP_FIRST)
     for name, count in replicas.items():
         is_specified = table(services, name, "deploy").keys() & {"replicas", "mode"}
         if not is_specified and (name in services or name in base.services):

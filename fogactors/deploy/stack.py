@@ -52,6 +52,7 @@ BUILT_IN: Final = (*SERVERS, SETTINGS, *EXECUTORS, "dlq-reaper", "metrics-sink",
 SENTINEL_URL: Final = f"redis+sentinel://{','.join(f'{name}:26379' for name in MEMBERS)}/fog/0"
 SLOT: Final = "{{.Task.Slot}}"
 """The template for a replica's number. Only services that have it in their hostname can be scaled."""
+GPU_RESERVATION: Final = "{generic_resources: [{discrete_resource_spec: {kind: NVIDIA-GPU, value: 1}}]}"
 
 _FOLDER: Final = BUNDLED / "swarm"
 _ON: Final = {"on": True, "true": True, "yes": True, "1": True, "off": False, "false": False, "no": False, "0": False}
@@ -116,6 +117,15 @@ class Stack:
         if not cpus or not memory:
             raise ConfigError(f'{service}: expected {kind} such as {{cpus: "0.5", memory: 512M}}, got {values}')
         return float(cpus[0]), int(float(memory[1]) * _UNITS[memory[2]]) >> 20
+
+    def generic_resources(self, service: str) -> dict[str, int]:
+        """Return the units that a service reserves of each kind, such as `NVIDIA-GPU`. Raises `ConfigError`."""
+        reservations = table(self.services[service], "deploy", "resources", "reservations")
+        try:
+            specs = [entry["discrete_resource_spec"] for entry in reservations.get("generic_resources") or ()]
+            return {str(spec["kind"]): int(spec["value"]) for spec in specs}
+        except KeyError, TypeError, ValueError:
+            raise ConfigError(f"{service}: expected reservations such as {GPU_RESERVATION}") from None
 
     def replicas(self, service: str) -> int | None:
         """Return a service's replica count, or `None` if it runs on every host that meets its constraints."""

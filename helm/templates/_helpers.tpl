@@ -27,8 +27,15 @@ spec:
   terminationGracePeriodSeconds: {{ .values.terminationGracePeriodSeconds | default 60 | int }}
   enableServiceLinks: false
   automountServiceAccountToken: {{ not (empty .values.serviceAccountName) }}
-  {{- with pick .values "nodeSelector" "tolerations" "affinity" "serviceAccountName" }}
+  {{- with pick .values "nodeSelector" "affinity" "serviceAccountName" "runtimeClassName" }}
   {{- toYaml . | nindent 2 }}
+  {{- end }}
+  {{- $tolerations := .values.tolerations | default list }}
+  {{- if include "fogactors.gpus" .values }}
+  {{- $tolerations = append $tolerations (dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule") }}
+  {{- end }}
+  {{- with $tolerations }}
+  tolerations: {{ toJson . }}
   {{- end }}
   imagePullSecrets: {{ $all.imagePullSecrets | default list | toJson }}
   securityContext:
@@ -75,6 +82,11 @@ spec:
         {{- range concat (.env | default list) ($all.env | default list) (.values.env | default list) }}
         - {{ toJson . }}
         {{- end }}
+{{- end }}
+
+{{/* The number of GPUs in a component's values, or nothing if it has none. */}}
+{{- define "fogactors.gpus" -}}
+{{- with get ((.resources).limits | default dict) "nvidia.com/gpu" | int }}{{ . }}{{ end -}}
 {{- end }}
 
 {{/* The probes of a container. `readiness` is the path of the readiness probe. */}}

@@ -18,8 +18,13 @@ spec:
   {{- if not (kindIs "invalid" $values.replicas) }}
   replicas: {{ int $values.replicas }}
   {{- end }}
+  {{- if include "fogactors.gpus" $values }}
+  # An old worker stops first, because its replacement may need its GPUs.
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
+  {{- else }}
   # An old worker stops only once its replacement is ready, so a release that cannot start takes no capacity away.
   strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  {{- end }}
   selector:
     matchLabels: {{- include "fogactors.selector" $component | nindent 6 }}
   template:

@@ -86,6 +86,7 @@ class Inspector:
         too_large = self._passed_on.too_large(self._clock())
         devices = self._config.devices
         needs = {name: self._registry.get(name).settings.needs for name in too_large if name in self._registry}
+        missing = {name: needs_label(need) for name, need in needs.items() if need and not devices.slots(need)}
         isolated = (state.suspect.task.name,) if state.suspect else ()
         return Load(
             tier=self._tier,
@@ -102,9 +103,7 @@ class Inspector:
             too_large={name: (need.cpu, need.memory_mb) for name, need in too_large.items()},
             isolated=isolated,
             devices=tuple(DeviceUsage(each.kind, each.name, round(used, 3)) for each, used in devices.usage().items()),
-            missing_devices={
-                name: needs_label(need) for name, need in needs.items() if need and not devices.slots(need)
-            },
+            missing_devices=missing,
         )
 
     def inspect(self) -> Inspection:
