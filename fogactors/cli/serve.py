@@ -48,6 +48,9 @@ Provides = Annotated[
         description="Provide devices for the tasks defined with needs=, such as gpu=0,1. Can be repeated.",
     ),
 ]
+Dedicated = Annotated[
+    bool, typer.Option("--dedicated", description="Run only the work that needs this worker's labels or devices.")
+]
 Cpu = Annotated[
     float | None,
     typer.Option(
@@ -93,6 +96,7 @@ def run(
     processes: Processes = None,
     labels: Labels = None,
     provides: Provides = None,
+    dedicated: Dedicated = False,
     imports: Imports = None,
 ) -> None:
     """Run one role until SIGTERM or SIGINT, then shut down gracefully."""
@@ -103,7 +107,7 @@ def run(
         raise ConfigError(f"{problem}; the roles are: {', '.join(ROLES)}")
 
     command = Command(
-        role, (), imports, _capacity(cpu, memory, concurrency, processes), labels, tier, provides=provides
+        role, (), imports, _capacity(cpu, memory, concurrency, processes, dedicated), labels, tier, provides=provides
     )
     if role == "tier-executor":
         start_worker(command)
@@ -122,6 +126,7 @@ def worker(
     processes: Processes = None,
     labels: Labels = None,
     provides: Provides = None,
+    dedicated: Dedicated = False,
     reload: Reload = False,
     celery: CeleryApp = None,
     queues: CeleryQueues = None,
@@ -131,7 +136,7 @@ def worker(
     """Start a worker for a service's tasks, events, calls and actors.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
-    options = _capacity(cpu, memory, concurrency, processes)
+    options = _capacity(cpu, memory, concurrency, processes, dedicated)
     services = [service] if service else []
     targets = with_celery(services, celery, queues, pool, beat)
     if len(targets) != 1:
@@ -153,6 +158,7 @@ def up(
     processes: Processes = None,
     labels: Labels = None,
     provides: Provides = None,
+    dedicated: Dedicated = False,
     imports: Imports = None,
     data: Annotated[
         Path | None,
@@ -208,7 +214,7 @@ def up(
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
 
     site = {"uplink.token": token, "uplink.releases": releases, "node.name": name}
-    options = {**_capacity(cpu, memory_mb, concurrency, processes), **site}
+    options = {**_capacity(cpu, memory_mb, concurrency, processes, dedicated), **site}
     targets = with_celery(services, celery, queues, pool, beat)
     command = Command(
         "up", targets, imports, options, labels, tier, reload, ServerOptions(data, memory, sync, address), provides
@@ -244,11 +250,14 @@ def _read_token(path: str) -> str:
         raise ConfigError(text) from None
 
 
-def _capacity(cpu: float | None, memory_mb: int | None, concurrency: int | None, processes: int | None) -> Options:
+def _capacity(
+    cpu: float | None, memory_mb: int | None, concurrency: int | None, processes: int | None, dedicated: bool
+) -> Options:
     """Return the settings that correspond to a worker's command-line options."""
     values = {
         "node.cpu": cpu,
         "node.memory_mb": memory_mb,
+        "node.dedicated": "true" if dedicated else None,
         "executor.concurrency": concurrency,
         "executor.processes": processes,
     }

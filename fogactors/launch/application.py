@@ -218,6 +218,8 @@ def _plan_processes(settings: Settings, manifest: Manifest, tier: str, *, reload
         print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {names}")
         if settings.node.labels:
             print_stderr(f"labels: {', '.join(settings.node.labels)}")
+        if settings.node.dedicated:
+            print_stderr("dedicated: this worker runs only the work that needs its labels or devices")
         if tier:
             warning = low_memory_warning(tier, served[-1].memory_mb, memory_limit_mb())
             if warning:

@@ -6,7 +6,7 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -33,6 +33,7 @@ from fogactors.runtime.project import checked, config_file, run_main
 from fogactors.runtime.workers.child import ParentLink, receive_import_request, reporting_errors
 from fogactors.runtime.workers.messages import Manifest
 from fogactors.service.connection import hosting
+from fogactors.service.eligibility import Eligibility
 from fogactors.service.service import Service
 from fogactors.service.worker import serve, start_guest_jobs, workload_of
 from fogactors.tasks.define.devices import GPU
@@ -62,21 +63,23 @@ def work(command: Command, parent: socket.socket) -> NoReturn:
         if command.name == "up":
             _check_services(services)
         settings = _import_tasks(command, targets, services)
+        settings = _with_gpus(settings, services)
+        worker = Eligibility(settings, command.largest_tier(settings))
         if request.checks_resources:
-            _check_child_resources(services)
+            _check_child_resources(services, worker)
 
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     if command.name == "up":
         has_bare = bool(default_registry.names())
     else:
         has_bare = not services
-    manifest = _describe(command, settings, targets, services, has_bare)
+    manifest = _describe(command, settings, targets, services, has_bare, worker)
 
     # Child processes repeat these imports, possibly on a busier machine.
     start_s = settings.tasks.process_start_timeout_s + round(2 * (time.monotonic() - started_at))
     settings = updated(settings, {"tasks.process_start_timeout_s": start_s})
     link = ParentLink(parent, manifest)
-    settings = _with_gpus(_with_assignment(settings, link), services)
+    settings = _with_assignment(settings, link)
 
     async def serve_and_report() -> int:
         with reporting_errors(parent):
@@ -85,12 +88,12 @@ def work(command: Command, parent: socket.socket) -> NoReturn:
     run_main(lambda: with_exit_deadline(serve_and_report()))
 
 
-def _check_child_resources(services: Sequence[Service]) -> None:
+def _check_child_resources(services: Sequence[Service], worker: Eligibility) -> None:
     """Open and close the resources that would otherwise be opened only by the first task that needs them."""
     with ExitStack() as stack:
         resources = ProcessResources(stack)
         for service in services:
-            for resource in service.internals.child_resources:
+            for resource in service.internals.child_resources(worker):
                 try:
                     resources.get(resource)
                 except Exception as error:
@@ -127,31 +130,37 @@ def _import_tasks(command: Command, targets: Sequence[str], services: Sequence[S
 
 
 def _describe(
-    command: Command, settings: Settings, targets: Sequence[str], services: Sequence[Service], has_bare: bool
+    command: Command,
+    settings: Settings,
+    targets: Sequence[str],
+    services: Sequence[Service],
+    has_bare: bool,
+    worker: Eligibility,
 ) -> Manifest:
     manifest = Manifest(
         services=tuple(service.name for service in services),
         urls=_urls(command, services),
         environment={name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")},
         has_tasks=has_bare or any(service.internals.registry.names() for service in services),
-        exclusive=_exclusive_parts(services),
+        exclusive=_exclusive_parts(services, worker),
         stop_s=shutdown_timeout_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
-        has_child_resources=any(service.internals.child_resources for service in services),
+        has_child_resources=any(service.internals.child_resources(worker) for service in services),
     )
     for describe in hooks("describe"):
         manifest = describe(manifest, targets, settings)
     return manifest
 
 
-def _exclusive_parts(services: Sequence[Service]) -> str:
+def _exclusive_parts(services: Sequence[Service], worker: Eligibility) -> str:
     """Name the parts of the application that may not work in several processes, or return an empty string."""
     parts: list[str] = []
-    resources = (resource for service in services for resource in service.internals.resources)
+    resources = (resource for service in services for resource in service.internals.resources(worker))
     exclusive = [resource.name for resource in resources if not resource.per_process]
     if exclusive:
         parts.append(f"resources that lack per_process=True ({', '.join(exclusive)})")
-    if any(job.is_exclusive for service in services for job in service.internals.background_jobs.values()):
+    jobs = (job for service in services for job in service.internals.background_jobs.values())
+    if any(job.is_exclusive and worker.accepts(job.on) for job in jobs):
         parts.append("background jobs")
     return " and ".join(parts)
 
@@ -258,7 +267,7 @@ async def _serve(
         stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
         await stack.enter_async_context(hosting(settings, services, config_file()))
         if sole is not None:
-            await stack.enter_async_context(opened(resources, retry_open=True, stop=stopping.event))
+            await stack.enter_async_context(_opened(sole, settings, tier, stopping))
         program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
         await stack.enter_async_context(
             background(partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping))
@@ -267,6 +276,14 @@ async def _serve(
         await _run_services(services, sole, program, link, stopping, is_up=is_up)
         await program.drain()
     return stopping.finish()
+
+
+def _opened(service: Service, settings: Settings, tier: str, stopping: Stopping) -> AbstractAsyncContextManager[None]:
+    """Open the resources of the work that this worker can run, and the service's other resources on first use."""
+    internals = service.internals
+    devices = Devices(settings.node.devices)
+    on_demand = () if settings.bus.is_embedded else internals.on_demand_resources(devices, Eligibility(settings, tier))
+    return opened(internals.resources_on(devices), retry_open=True, stop=stopping.event, on_demand=on_demand)
 
 
 async def _run_services(
@@ -285,7 +302,7 @@ async def _run_services(
         with suppress(StoppedAtBoot):
             async with AsyncExitStack() as stack:
                 if service is not sole:
-                    await stack.enter_async_context(opened(resources, retry_open=True, stop=stopping.event))
+                    await stack.enter_async_context(_opened(service, program.settings, program.tiers[0], stopping))
                     await stack.enter_async_context(serve(service, program))
                 started.set()
                 async with move_on_when(stopping.event.wait):

@@ -401,6 +401,7 @@ def executor_configs(
         capacity=capacity_of(settings, tier),
         labels=settings.node.labels,
         devices=Devices(settings.node.devices, is_simulated=is_alone),
+        is_dedicated=settings.node.dedicated and not is_alone,
         runs_everything=is_alone and bool(service),
         now=store.clock.now,
         routes=routes_of(settings, service),

@@ -1,6 +1,6 @@
 """Connect durable actors to their service: route messages, publish the outboxes, and run the host."""
 
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
@@ -38,6 +38,7 @@ lazy from fogactors.payloads.client import Payloads
 lazy from fogactors.runtime.program import Program
 lazy from fogactors.service import outcomes
 lazy from fogactors.service.client.direct import DirectClient
+lazy from fogactors.service.eligibility import Eligibility
 lazy from fogactors.service.internals import ServiceInternals
 lazy from fogactors.service.outcomes import read_outcome, submit_awaited
 lazy from fogactors.service.service import Service
@@ -153,17 +154,17 @@ async def _read_outcome(
 
 @asynccontextmanager
 async def serve_actors(
-    service: Service, program: Program, session: Session, payloads: Payloads, labels: Collection[str] | None
+    service: Service, program: Program, session: Session, payloads: Payloads, worker: Eligibility | None
 ) -> AsyncGenerator[None]:
     """Run a service's durable actors, and wait for running turns on exit.
 
     Args:
         service: The service. Its resources must be open.
-        labels: The worker's labels and node name, or `None` to run every actor class.
+        worker: The work that the worker can run, or `None` to run every actor class.
     """
     types = list(service.internals.actor_types.values())
-    if labels is not None:
-        types = [actor_type for actor_type in types if actor_type.on in (None, *labels)]
+    if worker is not None:
+        types = [actor_type for actor_type in types if worker.accepts(actor_type.on)]
     if not types:
         yield
         return

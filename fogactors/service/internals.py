@@ -41,6 +41,7 @@ lazy from fogactors.service.client.base import Client
 lazy from fogactors.service.client.child import ChildClient, perform
 lazy from fogactors.service.client.direct import DirectClient
 lazy from fogactors.service.client.turn import TurnClient
+lazy from fogactors.service.eligibility import Eligibility
 lazy from fogactors.service.link import open_link
 lazy from fogactors.service.rpc import RemoteFunction
 lazy from fogactors.service.service import Service
@@ -107,27 +108,43 @@ class ServiceInternals:
         """Whether the service has any event handlers or remote functions."""
         return bool(self.event_handlers or self.functions)
 
-    @property
-    def resources(self) -> list[Resource[Any]]:
-        """The resources that a worker opens, excluding those used only by tasks with `process=True`."""
-        methods = (method for actor in self.actor_types.values() for method in actor.methods.values())
-        handlers = (*self.event_handlers, *self.functions.values(), *self.background_jobs.values(), *methods)
-        in_worker = {use.resource for handler in handlers for use in handler.uses.values()}
-        in_processes: set[Resource[Any]] = set()
-        for task in self.registry.definitions():
-            if task.mode == "process":
-                in_processes.update(task.resources.values())
-            else:
-                in_worker.update(task.resources.values())
+    def resources(self, worker: Eligibility | None = None) -> list[Resource[Any]]:
+        """Return the resources that a worker opens at startup. By default, the worker runs everything.
 
-        only_in_processes = in_processes - in_worker
-        return [resource for resource in self.all_resources if resource not in only_in_processes]
+        These are the resources of its work, except for tasks with `process=True`, and those that no work uses.
+        """
+        own, _ = self._used_by(worker)
+        in_workers, in_children = self._used_by(None)
+        return [each for each in self.all_resources if each in own or each not in in_workers | in_children]
+
+    def child_resources(self, worker: Eligibility) -> list[Resource[Any]]:
+        """Return the resources that only a worker's child processes open, excluding those that need a device."""
+        own, in_children = self._used_by(worker)
+        return [each for each in self.all_resources if each in in_children - own and not each.per_device]
+
+    def _used_by(self, worker: Eligibility | None) -> tuple[set[Resource[Any]], set[Resource[Any]]]:
+        """Return the resources that a worker's work uses in the worker process, and in child processes."""
+        placed = [
+            *((None, handler.uses) for handler in self.event_handlers),
+            *((each.on, each.uses) for each in (*self.functions.values(), *self.background_jobs.values())),
+            *((actor.on, method.uses) for actor in self.actor_types.values() for method in actor.methods.values()),
+        ]
+        own = {use.resource for on, uses in placed if worker is None or worker.accepts(on) for use in uses.values()}
+        in_children: set[Resource[Any]] = set()
+        for task in self.registry.definitions():
+            if worker is None or worker.can_run(task):
+                (in_children if task.mode == "process" else own).update(task.resources.values())
+        return own, in_children
+
+    def on_demand_resources(self, devices: Devices, worker: Eligibility) -> set[Resource[Any]]:
+        """Return those of `resources_on` that a worker needs only if a submission overrides a task's placement."""
+        return set(self.resources_on(devices, excluded=self.resources(worker)))
 
     def resources_on(self, devices: Devices, excluded: Collection[Resource[Any]] = ()) -> list[Resource[Any]]:
         """Return `resources`, with a copy of each per-device resource for each device on which a task may need it."""
         resources: dict[Resource[Any], None] = {}
         tasks = [task for task in self.registry.definitions() if task.mode != "process" and task.settings.needs]
-        for resource in self.resources:
+        for resource in self.resources():
             if resource in excluded:
                 continue
             if not resource.per_device:
@@ -137,11 +154,6 @@ class ServiceInternals:
                 if resource in task.resources.values() and devices.slots(task.settings.needs):
                     resources |= dict.fromkeys(map(resource.on, devices.candidates(*task.settings.needs[0])))
         return list(resources)
-
-    @property
-    def child_resources(self) -> list[Resource[Any]]:
-        """The resources that only child processes open, excluding those that need a device."""
-        return [each for each in self.all_resources if each not in self.resources and not each.per_device]
 
     # -- the connection
 

@@ -10,6 +10,7 @@ from msgspec import Raw
 
 from fogactors.errors import RemoteError, WireError
 from fogactors.tasks.define.context import step_decoder
+from fogactors.tasks.define.placement import check_label
 from fogactors.tasks.define.resources import Use
 from fogactors.tasks.define.unawaited import must_await
 from fogactors.util.clock import loop_time
@@ -39,9 +40,14 @@ class RemoteFunction[**P, R, C]:
         fn: The undecorated function.
         uses: The parameters into which a worker injects resources.
         concurrency: The number of calls that each worker handles concurrently.
+        on: The label or node name that a worker must have, if any.
     """
 
-    def __init__(self, fn: Callable[P, C], service: str, name: str | None, calls: Calls, concurrency: int) -> None:
+    def __init__(
+        self, fn: Callable[P, C], service: str, name: str | None, calls: Calls, concurrency: int, on: str | None = None
+    ) -> None:
+        if on is not None:
+            check_label(on)
         function = Function(fn)
         self.__name__: str = getattr(fn, "__name__", function.name)
         self.__doc__ = fn.__doc__
@@ -52,6 +58,7 @@ class RemoteFunction[**P, R, C]:
         self.fn = fn
         self.uses = function.pop_injected(Use)
         self.concurrency = concurrency
+        self.on = on
         self._calls = calls
         self._timeout = CALL_S
         self._arguments = Arguments(function)

@@ -351,8 +351,16 @@ class Service:
     @overload
     def rpc[**P, R](self, fn: Callable[P, R], /) -> RemoteFunction[P, R, R]: ...
     @overload
-    def rpc(self, /, *, name: str | None = None, concurrency: int = 100) -> _RpcDecorator: ...
-    def rpc(self, fn: Callable[..., Any] | None = None, /, *, name: str | None = None, concurrency: int = 100) -> Any:
+    def rpc(self, /, *, name: str | None = None, concurrency: int = 100, on: str | None = None) -> _RpcDecorator: ...
+    def rpc(
+        self,
+        fn: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        concurrency: int = 100,
+        on: str | None = None,
+    ) -> Any:
         """Register a function that other processes can call remotely.
 
         Use this decorator with or without options. The service's workers run the function::
@@ -369,16 +377,19 @@ class Service:
             name: The name to register. Defaults to the function's name. Clients in other languages call the function as
                 `<service>.<name>`.
             concurrency: The number of calls that each worker process handles concurrently. Defaults to 100.
+            on: The label or node name that a worker must have to run the function. As with tasks, in-process mode and
+                the test kit ignore this option.
 
         Returns:
             A `RemoteFunction`, or a decorator that returns one if `fn` is omitted.
 
         Raises:
             ConfigError: The function's arguments cannot be passed by keyword, or the name is already in use.
+            TaskDefinitionError: The label is invalid.
         """
 
         def define(fn: Callable[..., Any]) -> RemoteFunction[..., Any, Any]:
-            function = RemoteFunction[..., Any, Any](fn, self.name, name, self.internals.call, concurrency)
+            function = RemoteFunction[..., Any, Any](fn, self.name, name, self.internals.call, concurrency, on)
             if function.name in self.internals.functions:
                 raise ConfigError(
                     f"remote function {function.name} already exists; rename this one with name='...'", code="duplicate"

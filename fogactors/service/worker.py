@@ -14,6 +14,7 @@ from fogactors.roles import background
 from fogactors.roles.background import run_singleton
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
+from fogactors.service.eligibility import Eligibility
 from fogactors.service.internals import internals_of
 from fogactors.store import Store
 from fogactors.store.singletons import JobClaim
@@ -73,16 +74,16 @@ async def serve(
     """
     internals = service.internals
     settings = program.settings
-    labels = _labels_of(program)
+    worker = _eligibility(program)
     starter = DeferredStarter()
     async with AsyncExitStack() as stack:
         if internals.has_messaging or internals.actor_types:
             session = await stack.enter_async_context(program.open_session(f"{service.name}-events"))
             payloads = Payloads(program.clients.store, settings.payloads, session.timings, scope=service.name)
             session.payloads = payloads
-            await stack.enter_async_context(serve_actors(service, program, session, payloads, labels))
-            store = None if labels is None else program.context.store
-            messages = serve_messages(service, session, store, settings.tasks.unknown_for_s, starter)
+            await stack.enter_async_context(serve_actors(service, program, session, payloads, worker))
+            store = None if worker is None else program.context.store
+            messages = serve_messages(service, session, store, settings.tasks.unknown_for_s, starter, worker)
             await stack.enter_async_context(messages)
 
         if any(handler.group for handler in internals.event_handlers):
@@ -100,11 +101,11 @@ async def serve(
         await program.drain()  # Tasks drain first, because they may need the handlers, remote functions and actors.
 
 
-def _labels_of(program: Program) -> tuple[str, ...] | None:
-    """Return a worker's node name and labels, or `None` if it runs everything."""
+def _eligibility(program: Program) -> Eligibility | None:
+    """Return the work that a worker can run, or `None` if it runs everything."""
     if any(program.context.executor(tier).runs_everything for tier in program.tiers):
         return None
-    return (program.settings.node.name, *program.settings.node.labels)
+    return Eligibility(program.settings, next(iter(program.tiers), ""))
 
 
 async def start_guest_jobs(program: Program, running: Collection[Service]) -> None:
@@ -138,6 +139,7 @@ async def serve_messages(
     store: Store | None,
     unknown_for_s: float,
     starter: DeferredStarter | None = None,
+    worker: Eligibility | None = None,
 ) -> AsyncGenerator[None]:
     """Handle a service's events and remote calls, and wait for running handlers on exit.
 
@@ -148,10 +150,12 @@ async def serve_messages(
         unknown_for_s: How long an event waits for a compatible worker if this worker's handler cannot decode the
             event's data, in seconds.
         starter: The starter that defers handlers. Without one, the service's resources must be open.
+        worker: The work that the worker can run. By default, it runs everything.
     """
     starter = starter or DeferredStarter()
     async with AsyncExitStack() as stack:
-        if service.internals.event_handlers:  # A service without handlers may lack the broker permissions for events.
+        # A service without handlers may lack the broker permissions for events.
+        if service.internals.event_handlers and (worker is None or worker.accepts(None)):
             host = current_host.get()
             handled = host.handled_events if host else None
             bus = EventBus(
@@ -163,6 +167,8 @@ async def serve_messages(
                 subscribe = partial(bus.subscribe, subscription.pattern, subscription.handler, **options)
                 await starter.start(subscribe, subscription.uses)
         for function in service.internals.functions.values():
+            if worker is not None and not worker.accepts(function.on):
+                continue
             server = RPCServer(session, function.name, concurrency=function.concurrency)
             server.register_handler(function.fn, by_name=True)
             await stack.enter_async_context(server)
@@ -174,9 +180,9 @@ async def _start_jobs(
     service: Service, jobs: Iterable[BackgroundJob], program: Program, starter: DeferredStarter
 ) -> None:
     """Start those of a service's jobs that match the worker's labels and node name."""
-    labels = _labels_of(program)
+    worker = _eligibility(program)
     for job in jobs:
-        if labels is not None and job.on not in (None, *labels):
+        if worker is not None and not worker.accepts(job.on):
             continue
         claim = None
         if job.is_singleton:

@@ -87,6 +87,7 @@ class NodeSettings(Table, frozen=True, kw_only=True):
     memory_mb: Annotated[int, Meta(ge=0)] = 0
     labels: tuple[Label, ...] = ()
     provides: tuple[str, ...] = ()
+    dedicated: bool = False
     link: Literal["unmetered", "metered"] = "unmetered"
 
     def __post_init__(self) -> None:

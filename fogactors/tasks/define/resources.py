@@ -5,7 +5,7 @@ Child processes import this module along with the tasks, so anything that needs 
 
 import inspect
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, cast, overload
@@ -82,6 +82,8 @@ class Resource[T]:
         """The events that signal that a failed resource has been reopened, keyed by event loop."""
         self._first_open: dict[AbstractEventLoop, anyio.Event] = {}
         """The events that signal that a resource has been opened for the first time, keyed by event loop."""
+        self._demanded: dict[AbstractEventLoop, anyio.Event] = {}
+        """The events that signal the first use of a resource that is opened on demand, keyed by event loop."""
 
     def __repr__(self) -> str:
         return f"<resource {self.name}>"
@@ -126,7 +128,9 @@ class Resource[T]:
                 return self._values[loop]
         if loop in self._reopened:  # Check again, because the loop may run in another thread.
             raise StartFailed(f"resource {self.name} has failed and is being reopened; see the worker's log")
-        if loop in self._first_open:
+        if loop in self._demanded:
+            self._demanded[loop].set()
+        if loop in self._first_open or loop in self._demanded:
             raise StartFailed(f"resource {self.name} is not open yet; see the worker's log")
         raise UsageError(f"resource {self.name} is not open; it is only available in a worker")
 
@@ -166,13 +170,13 @@ class Resource[T]:
 
     @property
     def is_starting(self) -> bool:
-        """Return whether a worker is still trying to open the resource for the first time."""
-        return bool(self._first_open)
+        """Return whether a worker is still trying to open a resource that it needs at startup."""
+        return any(loop not in self._demanded for loop in self._first_open)
 
     async def wait_until_started(self) -> None:
         """If a worker has started without the resource, wait until it is open."""
         first_open = self._first_open.get(asyncio.get_running_loop())
-        if first_open is not None:
+        if first_open is not None and self.is_starting:
             await first_open.wait()
 
     async def wait_until_reopened(self) -> None:
@@ -182,19 +186,26 @@ class Resource[T]:
             await reopened.wait()
 
     @asynccontextmanager
-    async def kept_open(self, *, retry_open: bool) -> AsyncGenerator[None]:
+    async def kept_open(self, *, retry_open: bool, on_demand: bool = False) -> AsyncGenerator[None]:
         """Keep the resource open until the block exits, and reopen it whenever it fails. See `opened`."""
         loop = asyncio.get_running_loop()
         tried = anyio.Event()
         close = anyio.Event()
         closed = anyio.Event()
+        demanded = anyio.Event()
 
         async def hold(*, task_status: TaskStatus[None]) -> None:
             # This runs in a dedicated asyncio task, because a resource may hold a cancel scope, which must be entered
             # and exited by the same task.
             try:
                 async with AsyncExitStack() as stack:
-                    if retry_open:
+                    if on_demand:
+                        self._demanded[loop] = demanded
+                        task_status.started()
+                        tried.set()
+                        await demanded.wait()
+                        await self._open_first(stack, tried.set)
+                    elif retry_open:
                         task_status.started()
                         await self._open_first(stack, tried.set)
                     else:
@@ -203,6 +214,7 @@ class Resource[T]:
                     tried.set()
                     await self._reopen_until(close, stack)
             finally:
+                self._demanded.pop(loop, None)
                 closed.set()
 
         async with OwnedTaskGroup(f"resource {self.name}") as tasks:
@@ -218,7 +230,7 @@ class Resource[T]:
                 yield
             finally:
                 close.set()
-                if loop not in self._reopened and loop not in self._first_open:
+                if loop in self._values and loop not in self._reopened:
                     with anyio.move_on_after(CLOSE_S, shield=True):
                         await closed.wait()
 
@@ -365,7 +377,11 @@ def injected(call: Callable[..., Any], uses: Mapping[str, Use], *, is_async: boo
 
 @asynccontextmanager
 async def opened(
-    resources: Sequence[Resource[Any]], *, retry_open: bool = False, stop: anyio.Event | None = None
+    resources: Sequence[Resource[Any]],
+    *,
+    retry_open: bool = False,
+    stop: anyio.Event | None = None,
+    on_demand: Collection[Resource[Any]] = (),
 ) -> AsyncGenerator[None]:
     """Open resources in the order in which they were defined, and close them in reverse order on exit.
 
@@ -376,13 +392,15 @@ async def opened(
         retry_open: Whether to continue without a resource that fails or is slow to open, and to retry it in the
             background. Otherwise, its error is raised.
         stop: If this event is set while the resources are being opened, `StoppedAtBoot` is raised.
+        on_demand: Those of the resources whose first use starts to open them. That use raises `StartFailed`.
     """
     wait_for_stop = stop.wait if stop else anyio.sleep_forever
     async with AsyncExitStack() as stack:
         is_open = False
         async with move_on_when(wait_for_stop):
             for resource in resources:
-                await stack.enter_async_context(resource.kept_open(retry_open=retry_open))
+                manager = resource.kept_open(retry_open=retry_open, on_demand=resource in on_demand)
+                await stack.enter_async_context(manager)
             is_open = True
         if not is_open:
             raise StoppedAtBoot("stopped while waiting for resources to open")

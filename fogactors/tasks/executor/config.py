@@ -37,6 +37,8 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     labels: tuple[str, ...] = ()
     """The worker's labels. The name of its node is always a label too."""
     devices: Devices = field(default_factory=Devices)
+    is_dedicated: bool = False
+    """Whether the worker takes only the tasks that have one of its labels."""
     runs_everything: bool = False
     """Ignore the labels and resource requirements of tasks. Set this if the system can have only one worker."""
     lookahead: int | None = None

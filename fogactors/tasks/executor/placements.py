@@ -46,7 +46,9 @@ class Placements(Loader):
         self._load_failed = anyio.Event()
 
     def tier_sources(self) -> list[Source[HeldTask]]:
-        """Return the queues of the worker's tiers, which it always consumes from."""
+        """Return the queues of the worker's tiers, which it consumes from unless it is dedicated."""
+        if self._config.is_dedicated:
+            return []
         priorities = self._routes.priorities
         largest = self._served[-1]
         sources: list[Source[HeldTask]] = []
@@ -59,6 +61,8 @@ class Placements(Loader):
         placement = Placement.parse(text)
         config = self._config
         if text in self._known or not self._routes.is_on_demand(placement):
+            return
+        if config.is_dedicated and not placement.label:
             return
         if config.runs_everything or placement.suits(self._served, self._capacity.size, config.all_labels):
             self._known.add(text)

@@ -65,7 +65,7 @@ class System:
         """Run a worker. Keyword arguments are environment variables without their `FOGACTORS_` prefix."""
         settings, roles = self.settings(**env), ("tier-executor",) if service.internals.registry.names() else ()
         async with (
-            opened(service.internals.resources),
+            opened(service.internals.resources()),
             Program.start(settings, roles, workload_of(service), events=self.events) as program,
             serve(service, program),
         ):
