@@ -62,7 +62,7 @@ class Schedules:
         """
         schedule_id = self._id(name)
         with _prefix_errors(schedule_id):
-            definition = self._define(call, create_timing(cron, options))
+            definition = self._define(call, create_timing(cron, options), may_be_stub=True)
 
         async def add(client: Client) -> None:
             schedules = client.schedules()
@@ -201,7 +201,7 @@ class Schedules:
             raise ScheduleError(f"task must be one of {', '.join(matches or names)}, not {name!r}")
         return registry.get(matches[0])
 
-    def _define(self, call: TaskCall[Any], timing: Timing) -> Definition:
+    def _define(self, call: TaskCall[Any], timing: Timing, *, may_be_stub: bool = False) -> Definition:
         if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ScheduleError(f"expected a task call, such as report.call(), not {call!r:.80}")
         task = call.task
@@ -221,9 +221,10 @@ class Schedules:
                 "pass a reference to the data, such as an ID, instead"
             )
 
-        scheduled = ScheduledTask(
-            name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields()
-        )
+        fields = settings.message_fields()
+        if not may_be_stub:  # Old and new workers must declare equal definitions while they overlap.
+            del fields["unset"]
+        scheduled = ScheduledTask(name=task.name, args=call.args, deadline_s=settings.deadline_s, **fields)
         # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
         definition = Definition(timing=timing, task=scheduled, retry_s=to_seconds(settings.retry.max_s))
         return decode(encode(definition), Definition)

@@ -121,6 +121,12 @@ class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
     secrets: tuple[str, ...] = ()
 
 
+UNSET_RETRY: Final = 1
+UNSET_LABEL: Final = 2
+UNSET_SIZE: Final = 4
+"""The flags of `TaskMessage.unset`, which stand for `retry`, for `on`, and for all of `tier`, `cpu` and `memory_mb`."""
+
+
 class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     """A request to run a task.
 
@@ -170,6 +176,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         first_step: The name of a stored step, if the task has been suspended. If it is missing, the steps are lost.
         result_channel: A secret notification channel of the submitter. A worker may publish the result there, which
             saves the submitter a request.
+        unset: The sum of the `UNSET_` flags of the options that the submitter has not specified. The worker takes
+            those options from the task's definition. The messages of older versions specify every option.
     """
 
     schema: str = schema_field("task/1")
@@ -222,6 +230,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     discard_expired: bool = False
     repeatable: bool = False
     first_step: Text | None = None
+    unset: Count = 0
 
     @property
     def may_be_duplicate(self) -> bool:

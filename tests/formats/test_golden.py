@@ -90,6 +90,7 @@ PRIVATE = (
     "fogactors.cli.demo.",
     "fogactors.console.",
     "fogactors.ops.",
+    "fogactors.tasks.executor.rerouting.",
     "fogactors.wire.codec",
 )
 """The modules and structs that the golden files do not cover."""

@@ -66,6 +66,7 @@ def submit(service: Service, app: Any, message: CeleryMessage, submission: str) 
         "submission": submission,
         "revocations": message.revocations,
         "binary": SIGNATURE.binary,
+        "unset": 0,  # Celery has already routed the task, and counts its retries itself.
         "tier": f"{options.get('tier') or ''}@{simplified(message.queue)}",
         "priority": options.get("priority") or _priority_of(message.properties.get("priority"), app),
         **{name: options.get(name) for name in ("cpu", "memory_mb", "result_ttl")},

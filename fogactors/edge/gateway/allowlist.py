@@ -19,7 +19,7 @@ ALLOWED: Final[Mapping[type[Struct], frozenset[str]]] = {
     TaskMessage: frozenset(
         (
             *("id", "name", "args", "binary", "fingerprint", "submission", "revocations"),
-            *("priority", "level", "tier", "max_attempts", "result_ttl", "offload"),
+            *("priority", "level", "tier", "max_attempts", "result_ttl", "offload", "unset"),
             *("cpu", "memory_mb", "time_limit"),  # The executor caps these; see `limit_to_definition`.
             *("attempt", "hops", "generation"),
             *("created", "not_before", "wait_s", "deadline", "discard_expired", "due"),

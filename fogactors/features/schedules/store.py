@@ -68,6 +68,7 @@ class ScheduledTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     discard_expired: bool = False
     offload: bool = False
     repeatable: bool = False
+    unset: int = 0
 
 
 class Definition(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,18 +1,18 @@
 """Create and check the messages of new tasks. This module requires no connection."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import lru_cache, partial
 from typing import Any
 
 from fogactors.errors import TaskDefinitionError
-from fogactors.tasks.define.placement import place
+from fogactors.tasks.define.placement import Placement, place
 from fogactors.tasks.define.routes import TaskRoutes
 from fogactors.tasks.define.task import TaskCall
 from fogactors.tasks.define.tiers import Tiers
 from fogactors.tasks.define.times import delay_error, time_limit_error
 from fogactors.util.tracing import causation_id, correlation_id
-from fogactors.wire.messages import TaskMessage, initial_hops
+from fogactors.wire.messages import UNSET_LABEL, UNSET_RETRY, UNSET_SIZE, TaskMessage, initial_hops
 
 
 class TaskRouter:
@@ -57,6 +57,17 @@ def message_of(call: TaskCall[Any], new_id: Callable[[], str], **times: Any) -> 
         **times,
         **settings.message_fields(),
     )
+
+
+def unset_in(tier: str | None, fields: Mapping[str, Any]) -> int:
+    """Return `TaskMessage.unset` for a task that is submitted without its definition."""
+    size, label = Placement.parse(tier or "")
+    unset = 0 if label else UNSET_LABEL
+    if "max_attempts" not in fields:
+        unset |= UNSET_RETRY
+    if not size and "cpu" not in fields and "memory_mb" not in fields:
+        unset |= UNSET_SIZE
+    return unset
 
 
 def correlate(task: TaskMessage) -> TaskMessage:

@@ -35,7 +35,7 @@ from fogactors.store.results import duplicate_result
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
-from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, seconds_until
+from fogactors.tasks.client.messages import TaskRouter, correlate, message_of, seconds_until, unset_in
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.reader import ResultReader
 from fogactors.tasks.client.tracker import Tracker, record_due_time
@@ -312,8 +312,8 @@ class Submitter:
             not_before: The earliest start time.
             delay_s: The minimum number of seconds before the task starts, as an alternative to `not_before`.
             deadline_s: The number of seconds within which the task must start.
-            **fields: Other `TaskMessage` fields. The options in the task's definition are not available here, so also
-                specify its priority and retries. Pass `task_id` to override the generated ID.
+            **fields: Other `TaskMessage` fields. The worker takes an unspecified placement or `max_attempts` from the
+                task's definition, but no other options. Pass `task_id` to override the generated ID.
 
         Returns:
             The handle of the task.
@@ -451,6 +451,7 @@ class Submitter:
         **fields: Any,
     ) -> TaskMessage:
         times = self._times(name, not_before, delay_s, deadline_s)
+        fields.setdefault("unset", unset_in(tier, fields))
         return correlate(TaskMessage(id=task_id or self._ids.new(), name=name, tier=tier or "", **times, **fields))
 
     def _times(

@@ -225,9 +225,9 @@ def _define(fn: Callable[..., Any], options: DefinitionOptions, batching: Batchi
     name = options.get("name") or f"{module}.{getattr(fn, '__qualname__', type(fn).__name__)}"
 
     process = options.get("process", False)
-    common = {key: value for key, value in options.items() if key in CommonOptions.__optional_keys__}
+    common = {key: value for key, value in options.items() if key in CommonOptions.__optional_keys__ or key == "cpu"}
     needs = parse_needs(options.get("needs"))
-    settings = with_options(name, TaskOptions(), cpu=options.get("cpu"), needs=needs, **common)
+    settings = with_options(name, TaskOptions(), needs=needs, **common)
 
     function_class = Function if batching is None else ItemFunction
     function = function_class(fn, f"task {name}", TaskDefinitionError, may_yield=batching is None)

@@ -5,6 +5,7 @@ from collections.abc import Collection
 from datetime import datetime
 from typing import (
     Any,
+    Final,
     Literal,
     TypedDict,
 )
@@ -20,11 +21,15 @@ from fogactors.tasks.define.placement import Placement, check_label
 from fogactors.tasks.define.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.ids import check_custom
-from fogactors.wire.messages import PRIORITIES
+from fogactors.wire.messages import PRIORITIES, UNSET_LABEL, UNSET_RETRY, UNSET_SIZE
 lazy from fogactors.wire.messages import Priority
 
 UniqueUntil = Literal["finished", "started"]
 """The point at which a unique task stops preventing duplicates, regardless of its time window."""
+
+_UNSET_FLAGS: Final = {"retry": UNSET_RETRY, "on": UNSET_LABEL} | dict.fromkeys(
+    ("tier", "cpu", "memory_mb"), UNSET_SIZE
+)
 
 
 class CommonOptions(TypedDict, total=False):
@@ -81,6 +86,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     result_ttl: float | None = None
     offload: bool = False
     repeatable: bool = False
+    unset: int = UNSET_RETRY | UNSET_LABEL | UNSET_SIZE
 
     def __post_init__(self) -> None:
         for field in ("discard_expired", "offload", "repeatable"):
@@ -163,6 +169,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             "discard_expired": bool(self.discard_expired),
             "offload": bool(self.offload) and self.on is None and not self.needs,
             "repeatable": bool(self.repeatable),
+            "unset": self.unset,
         }
 
 
@@ -192,7 +199,8 @@ def with_options(name: str, settings: TaskOptions, /, **options: Any) -> TaskOpt
     try:
         if "retry" in options:
             options["retry"] = _retry_policy(options["retry"])
-        changed = replace(settings, **{option: to_seconds(value) for option, value in options.items()})
+        unset = settings.unset & ~sum({_UNSET_FLAGS.get(option, 0) for option in options})
+        changed = replace(settings, unset=unset, **{option: to_seconds(value) for option, value in options.items()})
         if options.get("unique_until") and changed.held_until is None:
             raise TaskDefinitionError("unique_until requires unique='args', and does not apply to an idempotency_key")
         return changed

@@ -15,6 +15,7 @@ from fogactors.tasks.define.devices import needs_text
 from fogactors.tasks.define.placement import place
 from fogactors.tasks.define.registry import Registry
 from fogactors.tasks.define.retry import MIN_STEP_S
+from fogactors.tasks.define.routes import TaskRoutes
 from fogactors.tasks.define.task import TaskDef
 from fogactors.tasks.define.tiers import Amount
 from fogactors.tasks.define.times import delay_error, longest_s, time_limit_error
@@ -23,6 +24,7 @@ from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, is_always_register
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Moved, Outcome, TooLarge
+from fogactors.tasks.executor.rerouting import Rerouter
 from fogactors.tasks.executor.sources import Grouping, QueueConsumer
 from fogactors.util.units import span
 from fogactors.wire.codec import decode
@@ -83,7 +85,8 @@ class Rejection(Struct, frozen=True):
 class Admission:
     """The part of an executor that turns deliveries into tasks."""
 
-    def __init__(self, executor: ExecutorContext, hooks: Sequence[ExecutorHooks]) -> None:
+    def __init__(self, executor: ExecutorContext, hooks: Sequence[ExecutorHooks], routes: TaskRoutes) -> None:
+        self._rerouter = Rerouter(executor.tiers, routes)
         self._hooks = hooks
         self._registry = executor.registry
         self._tiers = executor.tiers
@@ -115,6 +118,7 @@ class Admission:
     ) -> HeldTask:
         definition = self._definition(task)
         tier = subscription.source.tier
+        rerouted = self._rerouter.apply(task, definition.settings, subscription.source, delivery)
         if task.site and definition is not UNKNOWN_TASK:
             limit_to_definition(task, definition, self._config.time_limit_s)
             tier = self._defined_tier(definition, tier)
@@ -130,6 +134,8 @@ class Admission:
         needs = definition.settings.needs
         if needs and not self._config.devices.slots(needs):
             outcome = TooLarge(f"the task needs {needs_text(needs)}, which this worker does not provide")
+        if rerouted is not None and not self._config.runs_everything:
+            outcome = rerouted
         grouping = None
         if definition.batching is not None:
             grouping = Grouping((definition.name, amount, limit_s, task.site), *definition.batching)

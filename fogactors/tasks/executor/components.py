@@ -115,7 +115,7 @@ class Components:
 
         # The path of a task.
         self.intake = Intake(context, state, routes.topology, callbacks.delivered)
-        self.admission = Admission(context, self.hooks)
+        self.admission = Admission(context, self.hooks, routes)
         self.preparer = Preparer(config, context.guarded, context.crashes)
         self.attempt = Attempt(
             pool=_create_pool(setup),
@@ -178,6 +178,7 @@ class Components:
                 for hooks in self.hooks:
                     cleanup.start_soon(hooks.close)
                 cleanup.start_soon(self.statuses.close)
+                cleanup.start_soon(self.settler.close)
                 cleanup.start_soon(self.cancellations.close)
                 if self.context.history is not None:
                     cleanup.start_soon(self.context.history.close)

@@ -272,6 +272,8 @@ class Signature(Struct, frozen=True, kw_only=True):
 
 def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
     """Return the signature of a task. Raises `TaskDefinitionError`."""
+    fields = task.settings.message_fields()
+    del fields["unset"]
     return Signature(
         service=service,
         name=task.name,
@@ -279,7 +281,7 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
         summary=(task.__doc__ or "").strip().partition("\n")[0],
         parameters=[_parameter(name, hint, is_required) for name, (hint, is_required) in task.parameters.items()],
         deadline_s=task.settings.deadline_s,
-        **task.settings.message_fields(),
+        **fields,
     )
 
 

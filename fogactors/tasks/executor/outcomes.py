@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Raw, Struct
 
+from fogactors.tasks.define.placement import Placement
 from fogactors.tasks.define.retry import LimitPause
 from fogactors.wire.messages import ErrorInfo, Reason
 
@@ -123,17 +124,23 @@ class TooLarge(Struct, frozen=True):
     reason: str
 
 
+class Rerouted(Struct, frozen=True):
+    """The task belongs in the queue of the placement that its definition declares."""
+
+    placement: Placement
+
+
 class Recycled(Struct, frozen=True):
     """The message is close to the broker's delivery limit, so it is replaced by a copy with a delivery count of 0."""
 
 
 Unfinished = Crashed | NotRun | Mismatch | Returned | Postponed | Suspended
 AttemptOutcome = Succeeded | RetryLater | FailedPermanently | Cancelled | Unfinished
-Outcome = AttemptOutcome | Duplicate | Recorded | Moved | Early | TooLarge | Recycled
+Outcome = AttemptOutcome | Duplicate | Recorded | Moved | Early | TooLarge | Rerouted | Recycled
 
 CONCLUSIVE: Final = (Succeeded, RetryLater, FailedPermanently, Cancelled, Recorded)
 """The outcomes that conclude an attempt. After any other outcome, the same attempt still has to run."""
-POSTPONING: Final = (RetryLater, Postponed, Suspended, Early, NotRun, Mismatch, TooLarge, Recycled)
+POSTPONING: Final = (RetryLater, Postponed, Suspended, Early, NotRun, Mismatch, TooLarge, Rerouted, Recycled)
 """The outcomes after which a copy of the task waits in the broker, or is suspended."""
 
 

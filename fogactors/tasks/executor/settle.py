@@ -25,10 +25,21 @@ from typing import Any, Final, assert_never
 
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import retry_publish
-from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
+from fogactors.errors import (
+    AccessRefused,
+    BusError,
+    ChildCrashed,
+    QueueFull,
+    StoreError,
+    TaskArgumentError,
+    TopologyMismatch,
+    Unroutable,
+)
 from fogactors.store import Recorded as RecordReply
+from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.continuity import ContinuityGuard
 from fogactors.tasks.deadletter import from_task, is_discarded, publish_dead_letter, result_of, unhandled
+from fogactors.tasks.define.placement import Placement
 from fogactors.tasks.define.retry import (
     MAX_DELAY_S,
     MIN_STEP_S,
@@ -68,6 +79,7 @@ from fogactors.tasks.executor.outcomes import (
     Postponed,
     Recorded,
     Recycled,
+    Rerouted,
     RetryLater,
     Returned,
     Succeeded,
@@ -82,7 +94,7 @@ from fogactors.tasks.run.interception import report_unreadable
 from fogactors.util.clock import loop_time
 from fogactors.wire.codec import amend, encode
 from fogactors.wire.exceptions import brief, error_info, traceback_of
-from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
+from fogactors.wire.messages import UNSET_RETRY, DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETRY_STEPS_S, retry_exchange
 
 STEP_ARGS_BYTES: Final = 128 * 1024
@@ -111,6 +123,10 @@ class Settler:
         self._worker = executor.config.worker
         self._service = executor.config.scope or None
         self._config = executor.config
+        self._placements = PlacementClient(executor.bus, executor.store, routes, executor.config.timings)
+
+    async def close(self) -> None:
+        await self._placements.close()
 
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
         """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
@@ -227,6 +243,8 @@ class Settler:
                 return
             case NotRun() | Postponed() | Suspended() | Early() | Recycled():
                 await self._postpone(held, outcome)
+            case Rerouted(placement):
+                await self._reroute(held, placement)
             case Mismatch() | TooLarge():
                 await self._pass_on(held, outcome)
                 return
@@ -376,6 +394,27 @@ class Settler:
         if held.task.not_before is None and self._store.clock.is_shared:
             due["not_before"] = now_of(held.task, self._config.now(), self._store.clock) + timedelta(seconds=rest_s)
         await self._requeue_copy(held, rest_s, **due)
+
+    async def _reroute(self, held: HeldTask, placement: Placement) -> None:
+        """Publish a copy to a placement's queue. If that is not possible yet, try again after a delay."""
+        task = held.task
+        route = self._routes.route_for(held.subscription.source.priority, str(placement))
+        changes = {
+            "tier": str(placement),
+            "origin": route.queue,
+            "cpu": task.cpu,
+            "memory_mb": task.memory_mb,
+            "unset": task.unset & UNSET_RETRY,  # Workers with different definitions must not pass it back and forth.
+            "offload": task.offload and not placement.label,
+            "sequence": None,  # The number belongs to the window of the previous queue.
+            "hops": task.hops + 1,
+            "wait_s": 0 if task.not_before else None,
+        }
+        try:
+            await self._placements.prepare(str(placement))
+            await self._publish(route.exchange, route.key, _copy(held, changes, held.delivery.priority))
+        except (AccessRefused, QueueFull, StoreError, TopologyMismatch, Unroutable) as error:
+            await self._postpone(held, NotRun(f"it cannot be moved to {route.queue}: {error}", may_have_run=False))
 
     async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> None:
         """Republish a task for a worker that can run it, unless the task should stop waiting for such a worker."""
