@@ -45,7 +45,15 @@ from fogactors.store.sites import SITES
 from fogactors.wire import operations
 from fogactors.wire.calls import from_json, to_json
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import ActorBatch, ActorMessage, EventMessage, RpcRequest, TaskMessage, TaskResult
+from fogactors.wire.messages import (
+    UNSET_LABEL,
+    ActorBatch,
+    ActorMessage,
+    EventMessage,
+    RpcRequest,
+    TaskMessage,
+    TaskResult,
+)
 from fogactors.wire.monitoring import Heartbeat
 from fogactors.wire.operations import Blob
 from fogactors.wire.sites import reply_queue
@@ -342,6 +350,20 @@ async def test_site_cannot_exceed_the_limits_of_a_task_definition(tmp_path):
             await send(batch("work.hub", replace(task(cpu=1e6, memory_mb=10**9, time_limit=600), name="hog")))
             await eventually(lambda: store.result("a@north"), "the result")
         assert (await store.result("a@north")).error.message == Mentions("time limit of 1 s")
+
+
+async def test_task_from_a_site_gets_its_declared_label(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+
+        @net.hub.task(name="train", on="gpu")
+        async def train() -> None: ...
+
+        def is_moved() -> bool:
+            return any(name == "work.hub.light@gpu" for name, _, _ in net.broker.undelivered())
+
+        async with net.worker():
+            await send(batch("work.hub", replace(task(unset=UNSET_LABEL), name="train")))
+            await eventually(is_moved, "the move")
 
 
 @pytest.mark.parametrize("spelling", [b"$payload:", b"\\u0024\\u0070ayload:", b"$payload\\u003a"])
