@@ -65,3 +65,4 @@ async def test_example_with_mosquitto_and_the_model_loses_nothing():
     local, offloaded, _ = numbers(frames, output.partition("An outage")[2])
     assert local > offloaded == 0
     assert re.search(r" ([1-9]\d*) of \1 alarms with a photo", output)
+    assert re.search(r" ([1-9]\d*) of \1 photos reviewed", output)

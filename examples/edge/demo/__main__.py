@@ -147,6 +147,7 @@ class Demo:
             sent["silence alarms"] |= {(name, number) for number in range(1, alarms + 1)}
         if self.camera is not None:
             sent["alarms with a photo"] = set(self.camera.alarms)
+            sent["photos reviewed"] = set(self.camera.alarms)
         counts = {}
 
         async def has_arrived() -> bool:
@@ -155,6 +156,7 @@ class Demo:
                 "readings": data.readings,
                 "silence alarms": data.silence_alarms,
                 "alarms with a photo": data.photo_sizes,
+                "photos reviewed": data.reviews,
             }
             for kind, items in sent.items():
                 counts[kind] = (len(items.intersection(arrived[kind])), len(items))
@@ -175,11 +177,13 @@ class Demo:
 async def start(stack: AsyncExitStack, folder: Path, mqtt_url: str | None, has_model: bool) -> Demo:
     """Start the center and the site, and connect the services and devices to them."""
     print("Starting a center and a site")
-    center_services = ["center:hub"]
+    center_options = ["center:hub"]
     site_options = ["sensors:sensors"]
     if has_model:
-        center_services.append("camera:camera")
+        center_options += ["camera:camera", "--provides", "gpu=0"]
         site_options.append("camera:camera")
+    else:
+        center_options += ["--provides", "gpu="]  # Do not load the model, even if this machine has a GPU.
     publish = inject
     if mqtt_url:
         os.environ["MQTT_URL"] = mqtt_url
@@ -188,7 +192,7 @@ async def start(stack: AsyncExitStack, folder: Path, mqtt_url: str | None, has_m
 
     cable = Cable(free_port())
     listen = ("--listen", f"127.0.0.1:{cable.port}")
-    center_server, center_url = await stack.enter_async_context(up(folder / "center", *center_services, *listen))
+    center_server, center_url = await stack.enter_async_context(up(folder / "center", *center_options, *listen))
     proxy = await stack.enter_async_context(await asyncio.start_server(cable.serve, "127.0.0.1"))
     address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
     grants = ("--submits", "hub", "--submits", "camera")
@@ -219,7 +223,7 @@ async def inject(topic: str, payload: str) -> None:
 
 
 async def main(folder: Path, mqtt_url: str | None) -> bool:
-    problem = model_problem(OLD_MODEL, NEW_MODEL)
+    problem = model_problem(OLD_MODEL, NEW_MODEL, center.REVIEW_MODEL)
     if problem:
         print(f"Skipping the camera and the model update: {problem}")
     async with AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
