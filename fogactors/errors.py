@@ -317,7 +317,7 @@ class WaitTimeout(TaskError, TimeoutError):
 
 
 class SignalRejected(TaskError):
-    """A signal was not stored, because its value has the wrong type, or its task cannot receive it any longer."""
+    """A signal was not stored, because its value has the wrong type, or its task can no longer receive it."""
 
 
 class StepsLost(TaskError):
@@ -377,7 +377,7 @@ class TaskCancelled(TaskError):
 
 
 class TaskReplaced(TaskCancelled):
-    """The task did not run, because its `keep_latest` option replaced it with a newer task."""
+    """The task did not run, because its `keep_latest` or `debounce_s` option replaced it with a newer task."""
 
 
 class TaskExpired(TaskError):

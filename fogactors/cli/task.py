@@ -292,7 +292,8 @@ async def signal(
         status = await send_typed_signal(store, Tracker(clients.bus, store, CLIENT_HOOKS), id, name, value)
     print_result(json, {"task_id": id, "name": name}, f"sent the signal {name!r} to {id}")
     if not any(step.name == name and step.state == "pending" for step in status.steps):
-        print_stderr(f"the task was not waiting for it; check the ID with `fogactors task status {shlex.quote(id)}`")
+        command = f"fogactors task status {shlex.quote(id)}"
+        print_stderr(f"the task was not waiting for it; check the ID and the name with `{command}`")
     return 0
 
 

@@ -26,7 +26,9 @@ async def send_typed_signal(store: Store, tracker: Tracker, task_id: str, name: 
     try:
         value = json.format(typed, indent=-1)
     except BAD_VALUE as error:
-        raise ConfigError(f"the value of the signal must be JSON, with strings in quotes: {reason(error)}") from None
+        raise ConfigError(
+            f"""the value of the signal must be JSON, such as 42 or "yes" with its quotes: {reason(error)}"""
+        ) from None
 
     status = await tracker.where(task_id, wait_s=0)
     site, _, process = (status.worker or "").rpartition("/")

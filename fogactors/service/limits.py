@@ -47,7 +47,7 @@ class Limits:
             key: The key to override. By default, the override applies to the whole limit.
             rate: The maximum rate at which attempts start, such as `10/s` or `300/15min`.
             at_once: The maximum number of concurrent attempts.
-            weight: The key's share of the turns, relative to the default weight of 1.
+            weight: The key's relative share of the turns. Without `key`, this replaces the default weight of 1.
 
         Returns:
             The override. An omitted argument keeps the value that an earlier call has set.

@@ -215,7 +215,7 @@ async def with_context(numbers: list[int], ctx: Context = Context()) -> None: ..
     ("function", "options", "text"),
     [
         (single, {"batch": 2}, "takes a list"),
-        (pair, {"batch": 2}, "with batch="),
+        (pair, {"batch": 2}, "use a tuple or a dataclass"),
         (optional, {"batch": 2}, "without a default"),
         (with_context, {"batch": 2}, "no Context"),
         (pair, {"batch": 0}, "from 1 to"),

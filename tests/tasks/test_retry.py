@@ -18,6 +18,7 @@ from fogactors.tasks.define.retry import (
     Retry,
     RetryPolicy,
     Skip,
+    Throttled,
     classify,
     delay,
     step_for,
@@ -136,6 +137,12 @@ def test_retry_and_skip_exceptions_are_not_fogactors_errors() -> None:
 def test_retry_rejects_invalid_delay(delay: float) -> None:
     with pytest.raises(ValueError, match="delay"):
         Retry(delay)
+
+
+@pytest.mark.parametrize("header", ["30", None])
+def test_throttled_rejects_an_unparsed_header(header) -> None:
+    with pytest.raises(ValueError, match="Throttled: delay_s must be a number"):
+        Throttled(header)
 
 
 def test_maximum_delay_fits_in_datetime_range() -> None:

@@ -207,6 +207,8 @@ def error_of(result: TaskResult) -> ErrorInfo | None:
     if result.state == "succeeded":
         return ErrorInfo(type="TaskResultError", message=f"the value of {step} could not be stored: {result.note}")
     if result.code == "replaced":
-        return ErrorInfo(type="TaskReplaced", message=f"{step} was replaced by a newer task (keep_latest)")
+        return ErrorInfo(
+            type="TaskReplaced", message=f"{step} was replaced by a newer task (keep_latest or debounce_s)"
+        )
     kind = "TaskCancelled" if result.state == "cancelled" else "TaskFailed"
     return result.error or ErrorInfo(type=kind, message=f"{step} finished with the state {result.state}")

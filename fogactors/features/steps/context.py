@@ -121,7 +121,7 @@ class Context(AttemptContext):
 
         Args:
             name: A name that is unique among the task's steps and waits.
-            duration: The time in seconds, counted from when the task first reaches this wait.
+            duration: The time in seconds, up to one year, counted from when the task first reaches this wait.
 
         Raises:
             TaskDefinitionError: The name is invalid or already in use, or the wait is inside a step.
@@ -135,7 +135,7 @@ class Context(AttemptContext):
     async def wait_for(self, name: str, kind: Any = Any, /, *, timeout: Duration) -> Any: ...
     @must_await("ctx.blocking_wait_for(...)")
     async def wait_for(self, name: str, kind: Any = Any, /, *, timeout: Duration) -> Any:
-        """Wait for a signal that `Handle.signal` sends. See `sleep` for how a task waits.
+        """Wait for a value from `Handle.signal`. See `sleep` for how a task waits.
 
         Args:
             name: The name of the signal, which is unique among the task's steps and waits.
@@ -158,7 +158,7 @@ class Context(AttemptContext):
     async def run(self, name: str, work: Work[Any], /) -> Any:
         """Submit a task or a flow once, and wait for its result. See `sleep` for how a task waits.
 
-        Cancelling this task also cancels the work.
+        Cancelling this task also cancels the task or flow that it is waiting for.
 
         Args:
             name: A name that is unique among the task's steps and waits.

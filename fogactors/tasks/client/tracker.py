@@ -43,7 +43,7 @@ EXPIRED: Final = "its result has expired"
 THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
 OVER_UPLINK: Final = "the cancellation is sent over the uplink, so it is delayed by any outage"
 NOT_HELD: Final = (
-    "no executor has it: it is queued, delayed or waiting for a limit, and will not run, "
+    "no executor has it: it is queued, delayed, suspended or waiting for a limit, and will not run, "
     "or it is unknown because it never existed or finished long ago"
 )
 

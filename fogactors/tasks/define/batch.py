@@ -53,7 +53,8 @@ class ItemFunction(Function):
             return hint
         if get_origin(hint) not in (list, Sequence):
             raise self.definition_error(
-                f"with batch=, the function takes a list and returns a list or None, not {hint}"
+                f"with batch=, the function takes a list and returns a list or None, but an annotation is "
+                f"{getattr(hint, '__name__', hint)}; to pass several values per item, use a tuple or a dataclass"
             )
         item = get_args(hint)[0]
         choices = get_args(item) if get_origin(item) in (Union, UnionType) else (item,)

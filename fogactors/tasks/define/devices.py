@@ -63,7 +63,7 @@ def parse_needs(option: object) -> Needs:
     needs = cast("Mapping[Any, Any]", option)
     for kind, units in needs.items():
         if not isinstance(kind, str) or not KIND.fullmatch(kind):
-            raise TaskDefinitionError(f"needs: a kind has up to 20 lowercase letters, digits and _, unlike {kind!r}")
+            raise TaskDefinitionError(f"needs: a kind must be up to 20 lowercase letters, digits or _, not {kind!r}")
         if type(units) not in (int, float) or not MIN_SHARE <= units <= MAX_UNITS or (units > 1 and units % 1):
             raise TaskDefinitionError(
                 f"needs: {kind} must be a whole number up to {MAX_UNITS}, or a share from {MIN_SHARE} to 1, "

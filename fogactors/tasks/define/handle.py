@@ -320,7 +320,8 @@ class Handle[R](str):
         """Send a value to the task's `Context.wait_for` with the same name.
 
         When this method returns, the signal is stored, even if the task has not reached its wait or has not started.
-        A name receives one value. It is safe to send the same value again.
+        Each name receives one value, which is safe to send again. The task's ID is not checked, because a queued task
+        cannot be distinguished from an unknown one.
 
         Args:
             name: The name of the wait.
@@ -440,7 +441,7 @@ def _value(result: TaskResult) -> Raw:
         case "expired":
             raise TaskExpired(f"{task} expired: {text}")
         case "cancelled" if result.code == "replaced":
-            raise TaskReplaced(f"{task} was replaced by a newer task (keep_latest)")
+            raise TaskReplaced(f"{task} was replaced by a newer task (keep_latest or debounce_s)")
         case "cancelled":
             raise TaskCancelled(f"{task} was cancelled")
         case "failed":

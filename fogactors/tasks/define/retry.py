@@ -8,6 +8,7 @@ passes through these queues, and the consumer waits for the last fraction of a s
 import math
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, Literal, cast
 lazy from random import Random
 
@@ -70,11 +71,17 @@ class Retry(Exception):
 
     def __init__(self, delay_s: Duration | None = None, reason: str = "") -> None:
         super().__init__(reason or "the task requested a retry")
-        delay_s = to_seconds(delay_s)
-        if delay_s is not None and not 0 <= delay_s <= MAX_DELAY_S:
-            raise ValueError(f"Retry: delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay_s!r}")
-        self.delay_s = delay_s
+        self.delay_s = None if delay_s is None else _pause_s("Retry", delay_s)
         self.reason = reason
+
+
+def _pause_s(subject: str, delay: Duration) -> float:
+    """Convert a delay to seconds. It often comes from an HTTP header, so it may be text or `None` by mistake."""
+    seconds = to_seconds(delay)
+    with suppress(TypeError):
+        if 0 <= seconds <= MAX_DELAY_S:
+            return seconds
+    raise ValueError(f"{subject}: delay_s must be a number from 0 to {MAX_DELAY_S:.0f} seconds, not {delay!r}")
 
 
 class RetryableError(Retry):
@@ -112,14 +119,15 @@ class Throttled(Retry):
             with `per`, and the whole limit otherwise.
 
     Raises:
-        ValueError: `delay_s` is negative or longer than one year, or `scope` is unknown.
+        ValueError: `delay_s` is not a duration from zero to one year, or `scope` is unknown.
     """
 
     def __init__(self, delay_s: Duration, reason: str = "", *, scope: PauseScope | None = None) -> None:
+        delay_s = _pause_s("Throttled", delay_s)
         super().__init__(delay_s, reason or "the task was throttled")
         if scope not in (None, "key", "limit"):
             raise ValueError(f"Throttled: scope must be 'key' or 'limit', not {scope!r}")
-        self.pause = LimitPause(max(MIN_DELAY_S, self.delay_s or 0.0), scope)
+        self.pause = LimitPause(max(MIN_DELAY_S, delay_s), scope)
 
 
 class Resubmitted(Retry):

@@ -276,7 +276,7 @@ class Settler:
             result.note = "its flow had failed"
         elif outcome.is_replaced:
             result.code = "replaced"
-            result.note = "it was replaced by a newer task (keep_latest)"
+            result.note = "it was replaced by a newer task (keep_latest or debounce_s)"
 
         is_duplicate = await self._write(result) == "duplicate"
         if is_duplicate and await self._store.earlier_outcome(held.task) != Cancelled():
