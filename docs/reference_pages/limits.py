@@ -133,6 +133,23 @@ LIMITS = {
             percent(source("features.steps.store:TASK_SHARE")),
             "The step raises `TaskResultError`.",
         ),
+        Limit(
+            "Duration or timeout of a wait",
+            duration(source("tasks.define.retry:MAX_DELAY_S")),
+            "`TaskDefinitionError` is raised.",
+        ),
+        Limit("Signal", size(source("features.steps.signals:MAX_SIGNAL_BYTES")), "`SignalRejected` is raised."),
+        Limit("Items in a batch", count(source("tasks.define.batch:MAX_BATCH")), "`TaskDefinitionError` is raised."),
+        Limit(
+            "`within_s` of a batch",
+            duration(source("tasks.define.batch:MAX_WITHIN_S")),
+            "`TaskDefinitionError` is raised.",
+        ),
+        Limit(
+            "Kinds of devices that a task needs",
+            count(source("tasks.define.devices:MAX_KINDS")),
+            "`TaskDefinitionError` is raised.",
+        ),
         Limit("Item of a stream", size(source("tasks.define.task:MAX_ITEM_BYTES")), "The task fails."),
         Limit(
             "Stream of one task, including the overhead of each item",
@@ -195,6 +212,15 @@ LIMITS = {
             "Levels of nested `[policies]` prefixes",
             count(source("runtime.config.topology:MAX_NESTED")),
             "`ConfigError` is raised.",
+        ),
+    ],
+    "Rate limits": [
+        Limit("Overrides in the store", count(source("features.limits.store:MAX_OVERRIDES")), "`StoreFull` is raised."),
+        Limit("Weight of a key", count(source("features.limits.overrides:MAX_WEIGHT")), "`LimitError` is raised."),
+        Limit(
+            "Cancelled keys that are remembered",
+            count(source("features.limits.store:MAX_CANCELLED_KEYS")),
+            "The oldest keys are forgotten, so their delayed tasks and retries run.",
         ),
     ],
     "Events": [
@@ -326,6 +352,11 @@ LIMITS = {
         ),
         Limit(
             "Processes of a worker", count(source("tasks.define.tiers:MAX_PROCESSES")), "The configuration is rejected."
+        ),
+        Limit(
+            "Devices of one kind per worker",
+            count(source("tasks.define.devices:MAX_UNITS")),
+            "The configuration is rejected.",
         ),
         setting("Tasks per child process", "tasks.recycle_after", "The process is replaced."),
         setting("Startup of a child process", "tasks.process_start_timeout_s", "The task is requeued."),
