@@ -130,3 +130,10 @@ async def test_invalid_needs_are_rejected(needs):
 
     with raises(TaskDefinitionError, "needs"):
         Service("lab").task(needs=needs)(work)
+
+
+async def test_task_with_needs_cannot_be_offloaded():
+    async def work() -> None: ...
+
+    with raises(TaskDefinitionError, "needs", "offload"):
+        Service("lab").task(needs={"gpu": 1}, offload=True)(work)

@@ -97,6 +97,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError(f"priority must be one of {', '.join(PRIORITIES)}, not {self.priority!r}")
         if self.on is not None:
             check_label(self.on)
+        if self.needs and self.offload:
+            raise TaskDefinitionError("a task with needs cannot have offload=True; define a central task instead")
         if self.id is not None:
             check_custom(self.id)
         self._check_requirements()
@@ -167,7 +169,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             "time_limit": self.time_limit,
             "result_ttl": self.result_ttl,
             "discard_expired": bool(self.discard_expired),
-            "offload": bool(self.offload) and self.on is None and not self.needs,
+            "offload": bool(self.offload) and self.on is None,
             "repeatable": bool(self.repeatable),
             "unset": self.unset,
         }
