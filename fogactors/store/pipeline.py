@@ -88,7 +88,9 @@ class Pipeline:
         The exception is `StoreOverloaded` if the request was not sent because it had been queued for `MAX_WAIT_S`.
         """
         self._queue.append(request)
-        self._add_sender(LINGER_S if self._senders else 0)
+        # A sender that has just delivered its replies is removed only after their callers have continued.
+        is_busy = not all(sender.done() for sender in self._senders)
+        self._add_sender(LINGER_S if is_busy else 0)
         return await request.reply
 
     async def close(self) -> None:
