@@ -313,7 +313,7 @@ class TaskResultError(TaskError):
 
 
 class WaitTimeout(TaskError, TimeoutError):
-    """The signal that a task was waiting for did not arrive in time. If the task does not catch this, it fails."""
+    """A signal or the result of `Context.run` did not arrive in time. If the task does not catch this, it fails."""
 
 
 class SignalRejected(TaskError):

@@ -34,6 +34,14 @@ async def test_concurrent_requests_share_a_round_trip(server):
         assert reads_of(server) - before < BATCH_REQUESTS / 5
 
 
+async def test_consecutive_requests_do_not_linger(server, monkeypatch):
+    monkeypatch.setattr("fogactors.store.pipeline.LINGER_S", 3600)
+    async with client(server.url) as store:
+        await store.open()
+        with anyio.fail_after(30):
+            assert [await echo(store, text) for text in "abc"] == [b"a", b"b", b"c"]
+
+
 async def test_request_does_not_wait_for_a_blocked_batch(server):
     key = uuid4().hex
     async with client(server.url) as store:

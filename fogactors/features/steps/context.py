@@ -1,5 +1,6 @@
 """`Context`, which adds steps and waits to the context of a running task."""
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -151,11 +152,11 @@ class Context(AttemptContext):
         return await self._wait(name, Waits.signal, kind, _seconds(name, timeout))
 
     @overload
-    async def run[R](self, name: str, work: Work[Work[R]], /) -> R: ...
+    async def run[R](self, name: str, work: Work[Work[R]], /, *, timeout: Duration | None = None) -> R: ...
     @overload
-    async def run[R](self, name: str, work: Work[R], /) -> R: ...
+    async def run[R](self, name: str, work: Work[R], /, *, timeout: Duration | None = None) -> R: ...
     @must_await("ctx.blocking_run(...)")
-    async def run(self, name: str, work: Work[Any], /) -> Any:
+    async def run(self, name: str, work: Work[Any], /, *, timeout: Duration | None = None) -> Any:
         """Submit a task or a flow once, and wait for its result. See `sleep` for how a task waits.
 
         Cancelling this task also cancels the task or flow that it is waiting for.
@@ -163,14 +164,18 @@ class Context(AttemptContext):
         Args:
             name: A name that is unique among the task's steps and waits.
             work: A `task.call(...)` or a flow.
+            timeout: The time in seconds after which the work is cancelled. By default, there is no limit.
 
         Returns:
             The result of the work.
 
         Raises:
+            WaitTimeout: The work did not finish in time.
             TaskFailed: The work has failed. See `Handle.result` for the other outcomes.
         """
-        return await self._wait(name, Waits.run, _checked(work))
+        return await self._wait(
+            name, Waits.run, _checked(work), math.inf if timeout is None else _seconds(name, timeout)
+        )
 
     def blocking_sleep(self, name: str, duration: Duration) -> None:
         """Wait for a time in a synchronous task. This is the blocking equivalent of `sleep`.
@@ -202,23 +207,27 @@ class Context(AttemptContext):
         return self._blocking_wait(name, Waits.signal, kind, _seconds(name, timeout))
 
     @overload
-    def blocking_run[R](self, name: str, work: Work[Work[R]], /) -> R: ...
+    def blocking_run[R](self, name: str, work: Work[Work[R]], /, *, timeout: Duration | None = None) -> R: ...
     @overload
-    def blocking_run[R](self, name: str, work: Work[R], /) -> R: ...
-    def blocking_run(self, name: str, work: Work[Any], /) -> Any:
+    def blocking_run[R](self, name: str, work: Work[R], /, *, timeout: Duration | None = None) -> R: ...
+    def blocking_run(self, name: str, work: Work[Any], /, *, timeout: Duration | None = None) -> Any:
         """Run a task or a flow from a synchronous task. This is the blocking equivalent of `run`.
 
         Args:
             name: A name that is unique among the task's steps and waits.
             work: A `task.call(...)` or a flow.
+            timeout: The time in seconds after which the work is cancelled. By default, there is no limit.
 
         Returns:
             The result of the work.
 
         Raises:
+            WaitTimeout: The work did not finish in time.
             TaskFailed: The work has failed.
         """
-        return self._blocking_wait(name, Waits.run, _checked(work))
+        return self._blocking_wait(
+            name, Waits.run, _checked(work), math.inf if timeout is None else _seconds(name, timeout)
+        )
 
     async def _wait(self, name: str, poll: Callable[..., Awaitable[Any]], *args: Any) -> Any:
         waits = self._waits(name)

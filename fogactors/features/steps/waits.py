@@ -114,7 +114,7 @@ class Waits:
         await self.client.put(self._task_id, field_of(REJECTION, round_, "signal", name), "true")
         return True
 
-    async def run(self, name: str, work: Work[Any]) -> Any:
+    async def run(self, name: str, work: Work[Any], timeout_s: float) -> Any:
         first = work.task if isinstance(work, TaskCall) else cast("Any", work).first
         if first is None:  # The flow has nothing to run.
             return await (await cast("Any", work).submit()).result(0)
@@ -125,7 +125,7 @@ class Waits:
 
         value = await self.client.get(self._task_id, value_field)
         if value is None:
-            result = await self._outcome(name, work_id, service)
+            result = await self._outcome(name, work_id, service, timeout_s)
             if isinstance(result, Pending):
                 return result
             if result.skipped:
@@ -135,15 +135,20 @@ class Waits:
             value = await self.client.put(self._task_id, value_field, value)
         return decode_encoded(handle, Raw(value))
 
-    async def _outcome(self, name: str, work_id: str, service: ChildService) -> TaskResult | Pending:
+    async def _outcome(self, name: str, work_id: str, service: ChildService, timeout_s: float) -> TaskResult | Pending:
         """Return the outcome of the work. A failure is final until this task is replayed, even if the work is."""
         field = self._field(VALUE, 1 + self._generation, "run", name)
         stored = await self.client.get(self._task_id, field)
         if stored is None:
-            result = await self._find_result(name, work_id, service)
+            result, rest_s = await self._find_result(name, work_id, service, timeout_s)
             if isinstance(result, Pending) or (result.state == "succeeded" and not result.skipped):
                 return result
-            stored = await self.client.put(self._task_id, field, encode(result).decode())
+            has_timed_out = rest_s <= 0 and result.state == "cancelled"
+            stored = await self.client.put(
+                self._task_id, field, TIMED_OUT if has_timed_out else encode(result).decode()
+            )
+        if stored == TIMED_OUT:
+            raise WaitTimeout(f"the work of {name!r} did not finish in time, and was cancelled")
         return decode(stored.encode(), TaskResult)
 
     async def _submit(self, name: str, work: Work[Any], service: ChildService) -> str:
@@ -164,18 +169,26 @@ class Waits:
         wait, _ = await self._start(submitted_field, Wait(child=work_id))
         return wait.child
 
-    async def _find_result(self, name: str, work_id: str, service: ChildService) -> TaskResult | Pending:
-        """Return the result of the work. If it refers to another task or a flow, return the result of that instead."""
+    async def _find_result(
+        self, name: str, work_id: str, service: ChildService, timeout_s: float
+    ) -> tuple[TaskResult | Pending, float]:
+        """Return the result of the work, or of the work that it refers to, and the seconds until the timeout."""
         round_ = 1
+        _, elapsed_s = await self._start(self._field(WAIT, round_, "run", name), Wait(child=work_id))
+        rest_s = timeout_s - elapsed_s
         while True:
-            _, elapsed_s = await self._start(self._field(WAIT, round_, "run", name), Wait(child=work_id))
             result = await service.peek(work_id)
+            if result is None and rest_s <= 0:
+                await service.cancel(work_id)  # If the work finishes first, its result stands.
+                result = await service.peek(work_id)
             if result is None:
-                return Pending(max(MIN_POLL_S, elapsed_s), f"waiting for {work_id} in {name!r}")
+                poll_s = min(max(MIN_POLL_S, elapsed_s), rest_s if rest_s > 0 else OUTAGE_DELAY_S)
+                return Pending(poll_s, f"waiting for {work_id} in {name!r}"), rest_s
             if result.see is None:
-                return result
+                return result, rest_s
             work_id = result.see
             round_ += 1
+            await self._start(self._field(WAIT, round_, "run", name), Wait(child=work_id))
 
     def _field(self, prefix: str, round_: int, kind: WaitKind, name: str) -> str:
         return field_of(prefix, round_, kind, stored_name(name, self._fingerprint))

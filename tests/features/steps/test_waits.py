@@ -172,6 +172,22 @@ async def test_signal_accepts_one_value_and_none_after_the_task():
             await handle.signal("other")
 
 
+async def test_run_cancels_its_work_after_the_timeout():
+    shop = Shop()
+
+    @shop.service.task
+    async def impatient(ctx: Context = Context()) -> None:
+        with pytest.raises(WaitTimeout):
+            await ctx.run("draft", shop.summarize.options(id="child").call("a"), timeout=90)
+        await ctx.sleep("rest", 10)
+
+    async with shop.testing():
+        started = anyio.current_time()
+        await (await impatient.submit()).result(timeout=200)
+        assert anyio.current_time() - started == pytest.approx(100, abs=2)
+        assert (await shop.service.handle("child").status()).state == "cancelled"
+
+
 async def test_run_raises_the_error_of_its_work():
     shop = Shop()
     async with shop.testing():
