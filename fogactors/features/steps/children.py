@@ -4,10 +4,8 @@ import asyncio
 from contextlib import suppress
 from typing import cast
 
-from msgspec import json
-
 from fogactors.errors import BusUnavailable, StoreError, TaskResultError
-from fogactors.features.steps.store import WAIT, StepStore, Wait
+from fogactors.features.steps.store import StepStore
 from fogactors.tasks.define.handle import TaskClient
 from fogactors.tasks.define.registry import services
 from fogactors.tasks.executor.held import HeldTask
@@ -32,9 +30,8 @@ async def cancel_children(executor: ExecutorContext, held: HeldTask, *, is_certa
             await service_of(executor, held).cancel(child)
 
     try:
-        fields = await StepStore(executor.store).outline(held.task.id)
-        children = {json.decode(value, type=Wait).child for name, value in fields.items() if name.startswith(WAIT)}
-        await asyncio.gather(*map(cancel, sorted(children - {""})))
+        children = await StepStore(executor.store).children(held.task.id)
+        await asyncio.gather(*map(cancel, children))
     except StoreError as error:
         if is_certain:
             raise BusUnavailable(f"the work of task {held.task.id} cannot be cancelled: {error}") from error

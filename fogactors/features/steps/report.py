@@ -24,7 +24,10 @@ _FINGERPRINT: Final = re.compile(r" #(?:\d+\.)?[0-9a-f]{16}\Z")
 
 
 class StepReports(ResultHooks):
-    """The hook that adds a task's steps and waits to its status."""
+    """The hooks that report a task's steps, its waits and the work that it runs."""
+
+    async def children(self, task_id: str) -> list[str]:
+        return await StepStore(self.store).children(task_id)
 
     async def complete(self, status: TaskStatus) -> TaskStatus:
         if status.task_id.endswith(FLOW):

@@ -20,7 +20,7 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from fogactors.errors import StoreError, StoreFull, TaskDefinitionError, TaskResultError
 from fogactors.store.client import FeatureStore
@@ -119,6 +119,12 @@ class StepStore(FeatureStore):
     async def outline(self, task_id: str) -> dict[str, bytes]:
         """Return all fields of a task's steps. Only those of a `Wait` include their value."""
         return _by_name(await _OUTLINE.run(self.transport, "list the steps", steps=steps_key(task_id), durable=False))
+
+    async def children(self, task_id: str) -> list[str]:
+        """Return the IDs of the tasks and flows that a task has started with `run`."""
+        fields = await self.outline(task_id)
+        waits = [json.decode(value, type=Wait) for name, value in fields.items() if name.startswith(WAIT)]
+        return sorted({wait.child for wait in waits if wait.child})
 
     async def signal(self, task_id: str, name: str, value: str) -> str:
         """Store a field like `put`, and resume the task if it is suspended. Raises `StoreFull`."""

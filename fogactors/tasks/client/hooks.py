@@ -47,6 +47,10 @@ class ResultHooks:
     async def cancelling(self, task_id: str) -> float | None:
         """Return the `result_ttl` of a task if it is known, or raise an error if the task cannot be cancelled."""
 
+    async def children(self, task_id: str) -> list[str]:
+        """Return the IDs of the tasks and flows that must be cancelled with a task."""
+        return []
+
     async def recorded(self, result: TaskResult) -> None:
         """Handle a result that was recorded after its executor had settled the task."""
 

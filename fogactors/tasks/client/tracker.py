@@ -19,7 +19,15 @@ import msgspec
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, broadcast
-from fogactors.errors import BusError, ConfigError, ResultExpired, StoreError, StoreUnavailable, WireError
+from fogactors.errors import (
+    BusError,
+    ConfigError,
+    ResultExpired,
+    StoreError,
+    StoreUnavailable,
+    TaskResultError,
+    WireError,
+)
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import RESULT_PREFIX, holder_of
@@ -138,6 +146,7 @@ class Tracker:
                 "the task may keep running until its executor reconnects, so cancel it again",
                 unsent=error.unsent,
             ) from error
+        await self._cancel_children(task_id)
 
         if is_flow:
             return _cancelled(task_id, None, "its running steps are cancelled, and the others will not run")
@@ -157,7 +166,15 @@ class Tracker:
         if self._open_bus is not None:
             await self._open_bus()
         await broadcast(self._bus, "cancel", task_id=task_id, generation=record.generation)
+        await self._cancel_children(task_id)
         return True
+
+    async def _cancel_children(self, task_id: str) -> None:
+        """Cancel the work of a cancelled task, which may stay queued or delayed long before a worker does so."""
+        for hooks in self._hooks:
+            for child in await hooks.children(task_id):
+                with suppress(TaskResultError):  # The flow was never stored.
+                    await self.cancel_without_reply(child)
 
     async def _cancel_unrecorded(self, task_id: str, wait_s: float) -> str:
         """Notify the executors of a cancellation that could not be stored, and describe the outcome."""

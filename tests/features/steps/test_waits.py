@@ -10,6 +10,7 @@ import pytest
 from fogactors import (
     Context,
     File,
+    RetryPolicy,
     Service,
     SignalRejected,
     TaskCancelled,
@@ -367,6 +368,28 @@ async def test_cancelling_a_suspended_task_cancels_what_it_runs():
 async def test_work_is_cancelled_even_if_no_worker_receives_the_command(monkeypatch):
     monkeypatch.setattr(LimitHooks, "cancelled", lambda *_: None)
     await test_cancelling_a_suspended_task_cancels_what_it_runs()
+
+
+async def test_work_is_cancelled_while_its_task_waits_for_a_retry():
+    service = Service("shop")
+
+    @service.task
+    async def endless() -> None:
+        await anyio.sleep_forever()
+
+    @service.task(retry=RetryPolicy(attempts=2, first_s=DAY_S, max_s=DAY_S, jitter=False))
+    async def parent(ctx: Context = Context()) -> None:
+        child = asyncio.create_task(ctx.run("child", endless.call()))
+        await asyncio.wait([child], timeout=0.5)
+        raise ValueError("planned")
+
+    async with service.testing(skip_delays=False):
+        handle = await parent.submit()
+        await anyio.sleep(5)
+        [step] = (await handle.status()).steps
+        await handle.cancel()
+        with pytest.raises(TaskCancelled):
+            await service.handle(step.child).result(timeout=5)
 
 
 async def test_task_whose_steps_are_lost_becomes_a_replayable_dead_letter():
