@@ -694,6 +694,7 @@ class WorkerState[T: Entry]:
             if source is None:
                 for unserved in undecided:
                     unserved.waited_at = now
+                    self._stop_claiming(unserved, free)
                 self._recheck(undecided, blockers, free, now)
                 want = self._want(undecided, blockers)
                 break
@@ -733,6 +734,16 @@ class WorkerState[T: Entry]:
         else:
             budget.leave_line(self)
         self._offer(free - awaited, want)
+
+    def _stop_claiming(self, source: Source[T], free: Amount) -> None:
+        """Prevent a finished task's slot from being refilled from the store if another queue has taken it for long.
+
+        Such a claim could not start. Until it was returned, the other workers would pass over its key.
+        """
+        is_slow = self.rate * BUSY_HOLD_S < 2
+        if source.is_stored and source.settling and not source.waiting and is_slow and not free.fits(source.need):
+            self._instructions += source.unsubscribe(source.active)
+            source.expected_until = -math.inf
 
     def _after_batch(
         self, undecided: list[Source[T]], contenders: list[Source[T]], first: Source[T], now: float

@@ -76,6 +76,22 @@ async def test_keys_take_turns(first, slots):
     assert await run_all(first, slots) == ["a0", "b0", "c0", "a1", "b1", "a2", "a3"]
 
 
+async def test_key_whose_only_task_is_returned_keeps_its_turn(first, second):
+    await first.add(entry("a0", UNLIMITED, key="a"), *(entry(f"b{number}", UNLIMITED, key="b") for number in range(5)))
+    unstarted = await second.claim(1)
+    assert await first.claim(1) == ["b0"]
+    await second.release(*unstarted)
+    assert await first.claim(1) == ["a0"]
+
+
+async def test_many_returned_claims_do_not_delay_a_new_key(first, second):
+    await first.add(*(entry(f"b{number}", UNLIMITED, key="b") for number in range(20)))
+    unstarted = await second.claim(10)
+    await first.add(entry("a0", UNLIMITED, key="a"))
+    await second.release(*unstarted)
+    assert "a0" in await first.claim(3)
+
+
 async def test_keys_start_equally_often_while_a_worker_returns_its_claims(first, second):
     await first.add(*(entry(f"{key}{number}", UNLIMITED, key=key) for key in "ab" for number in range(20)))
     started = []

@@ -39,13 +39,16 @@ local function has_rival(key, queue)
   return #ready > 1 or #ready == 1 and ready[1] ~= key
 end
 
--- Compensates a key for a claim that did not start.
+-- Compensates a key for a claim that did not start. A key with only that task could not use an extra turn, so it
+-- returns to the place that it had in the rotation.
 local function return_turn(key, queue)
   local state, limit = load_key(key)
   if limit.is_fair then
     state.round = state.round and state.round - 1 / weight_of(key)
+  elseif state.waiting == 1 and state.left_at and key_due(key) <= horizon then
+    call('ZADD', READY .. queue, 'LT', state.left_at, key)
   elseif has_rival(key, queue) then
-    add_count(state, 'unused_turns', 1)
+    state.unused_turns = state.unused_turns or 1 -- Saved-up turns would delay a key that has only just arrived.
   end
 end
 

@@ -152,27 +152,29 @@ local function leave_rotation(key, queue)
   return true
 end
 
--- Returns the members of a queue's rotation that are due, and the highest of their scores.
+-- Returns the members of a queue's rotation that are due, the score of each, and the highest score.
 local function due_members(queue, count)
   local page = call('ZRANGE', READY .. queue, '-inf', horizon, 'BYSCORE', 'LIMIT', 0, count + EXTRA_KEYS, 'WITHSCORES')
-  local members, is_listed = {}, {}
+  local members, scores = {}, {}
   for i = 1, #page, 2 do
     local member = page[i]
     if guarded(limit_prefix_of(member), leave_rotation, member, queue) then member = gate_of(limit_name_of(member)) end
-    if not is_listed[member] then members[#members + 1] = member end
-    is_listed[member] = true
+    if not scores[member] then members[#members + 1] = member end
+    scores[member] = scores[member] or tonumber(page[i + 1])
   end
-  return members, tonumber(page[#page]) or 0
+  return members, scores, tonumber(page[#page]) or 0
 end
 
 -- Claims up to `count` tasks from a queue. Its keys and fair limits take turns, in the order in which they became due.
 local function claim(queue, count, request)
-  local rotation, last_score = due_members(queue, count)
+  local rotation, old_scores, last_score = due_members(queue, count)
   local back, wanted, scores = math.max(now, last_score), #claims + count, {}
   for index, member in ipairs(rotation) do
     if #claims == wanted or index > 2 * (count + EXTRA_KEYS) then break end
     local turn = string.sub(member, -1) == '*' and serve_gate or take_turn
+    local before = #claims
     local due = guarded(limit_prefix_of(member), turn, member, queue, request, wanted)
+    if #claims > before and states[member] then states[member].left_at = scores[member] or old_scores[member] end
     if due == false then break end
     scores[member] = due or math.huge
     if scores[member] <= horizon then
