@@ -18,6 +18,8 @@ from fogactors.payloads.private import ATTEMPTS, DirectoryFinder, PrivateDirecto
 from fogactors.payloads.references import Reference, safe_name
 
 CHANGED: Final = "was changed after its File was created; close or flush the file first, and then create the File"
+_MAX_ENTRY_FILES: Final = 16
+"""The number of files in a cache entry from which its content is copied once, instead of recording further sources."""
 _BACKDATE_S: Final = 2
 """The seconds by which a private copy is backdated, so that even an immediate edit changes its stamp."""
 
@@ -255,6 +257,9 @@ class File:
         with converting_disk_errors(cache.root), cache.editing(self._reference.id) as entry:
             if cache.has_intact(self._reference):
                 return
+            if len(list(entry.iterdir())) >= _MAX_ENTRY_FILES:  # Every new `File` reads all of them.
+                self._copy_to_cache(source, entry)
+                return
             if temporary is not None:
                 self._take_snapshot(source, entry)
             self._record_source(source, entry)
@@ -268,13 +273,17 @@ class File:
             with cache.replacing_atomically(snapshot) as draft:
                 os.link(source.resolve(), draft)
         except OSError:
-            with cache.replacing_atomically(entry / "data") as draft:
-                cache.copy(source, draft)
-                if file_stamp(source) != self._stamp:
-                    raise PayloadLost(f"{source} {CHANGED}") from None
-                seal(draft)
+            self._copy_to_cache(source, entry)
         else:
             self._record_source(snapshot, entry)
+
+    def _copy_to_cache(self, source: Path, entry: Path) -> None:
+        cache = local_cache()
+        with cache.replacing_atomically(entry / "data") as draft:
+            cache.copy(source, draft)
+            if file_stamp(source) != self._stamp:
+                raise PayloadLost(f"{source} {CHANGED}") from None
+            seal(draft)
 
     def _record_source(self, path: Path, entry: Path) -> None:
         with local_cache().replacing_atomically(entry / f"source-{content_id(bytes(path))}") as draft:

@@ -1,7 +1,8 @@
 """The part of a `Service` that applications do not use: its definitions, its connection and its client."""
 
+import itertools
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import cached_property, partial
 from pathlib import Path
@@ -14,6 +15,7 @@ from fogactors.features.actors.turn import current_turn
 from fogactors.features.messaging.rpc_reply import decode_reply
 from fogactors.parts import required
 from fogactors.service.connection import ServiceConnection
+from fogactors.tasks.client.bulk import submit_all
 from fogactors.tasks.define.devices import needs_label
 from fogactors.tasks.define.handle import Handle
 from fogactors.tasks.define.registry import Registry
@@ -215,18 +217,31 @@ class ServiceInternals:
         await self.use(lambda _: submission.run())
         return submission.handle(self)
 
-    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
-        """Submit several tasks. See `Service.submit_many`."""
+    async def submit_many[R](self, calls: Iterable[TaskCall[R] | Flow[R]]) -> list[Handle[R]]:
+        """Submit several tasks and flows. See `Service.submit_many`."""
+        remaining = map(self._checked, calls)
+        flows: list[Flow[R]] = []
 
-        def checked(call: TaskCall[R]) -> TaskCall[R]:
-            if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
-                raise TaskDefinitionError(f"submit_many takes calls, not {call!r:.80}; {call_advice(call)}")
-            self.check_owner(call.task)
-            return call
+        def until_first_flow() -> Iterator[TaskCall[R]]:
+            for work in remaining:
+                if not isinstance(work, TaskCall):
+                    flows.append(work)
+                    return
+                yield work
 
-        checked_calls = map(checked, calls)
-        handles = await self.send(lambda client: client.submit_many(checked_calls))
-        return [handle.of(self) for handle in handles]
+        # Some clients submit calls faster in batches than one at a time.
+        leading = await self.send(lambda client: client.submit_many(until_first_flow()))
+        handles = [handle.of(self) for handle in leading]
+        if not flows:
+            return handles
+        return await submit_all(self.submit, itertools.chain(flows, remaining), handles)
+
+    def _checked[R](self, work: TaskCall[R] | Flow[R]) -> TaskCall[R] | Flow[R]:
+        if isinstance(work, TaskCall):
+            self.check_owner(work.task)
+        elif not isinstance(work, Work):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TaskDefinitionError(f"submit_many takes calls and flows, not {work!r:.80}; {call_advice(work)}")
+        return work
 
     async def submit_each[R](self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each`."""

@@ -695,18 +695,18 @@ class Service:
 
     @must_await("service.blocking.submit_many(calls)")
     @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
-    async def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
-        """Submit several tasks, and wait for the broker to confirm all of them.
+    async def submit_many[R](self, calls: Iterable[TaskCall[R] | Flow[R]]) -> list[Handle[R]]:
+        """Submit several tasks or flows concurrently, and wait until all of them are confirmed.
 
         For example::
 
             handles = await shop.submit_many(charge.call(order) for order in orders)
 
         Args:
-            calls: The tasks with their arguments, as returned by `task.call(...)`.
+            calls: The flows, and the tasks with their arguments, as returned by `task.call(...)`.
 
         Returns:
-            One handle for each call, in the same order.
+            One handle for each task or flow, in the same order.
 
         Raises:
             PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.

@@ -197,6 +197,12 @@ class _Gather[R](Flow[R]):
         self._is_read = True
         return itertools.chain(self.known, self._rest)
 
+    def load(self) -> None:
+        """Add the members of a generator to `known`."""
+        if self._rest is not None:
+            self.known = list(self.read())
+            self._rest = None
+
 
 class _Guarded[R](Flow[R]):
     """A flow with an `on_error` or `on_finish` handler."""
@@ -253,6 +259,19 @@ def _recording(members: Iterator[object], record: list[object]) -> Iterator[obje
     for member in members:
         record.append(member)
         yield member
+
+
+def read_generators(flow: object) -> None:
+    """Read the remaining members of a flow's gathers into memory, so that another thread can submit the flow."""
+    if isinstance(flow, _Gather):
+        flow.load()
+        parts = flow.known
+    elif isinstance(flow, _Chain):
+        parts = flow.steps
+    else:
+        parts = [flow.flow] if isinstance(flow, _Guarded) else []
+    for part in parts:
+        read_generators(part)
 
 
 def empty_handle[R](flow: Flow[R]) -> FlowHandle[R]:

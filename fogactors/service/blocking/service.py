@@ -23,7 +23,7 @@ from fogactors.util.hints import import_advice
 from fogactors.wire.calls import from_json
 lazy from fogactors.features.actors.define import Durable
 lazy from fogactors.features.actors.store import KeyPage
-lazy from fogactors.features.flows.define import Flow
+lazy from fogactors.features.flows.define import Flow, read_generators
 lazy from fogactors.features.history.search import Moment, TaskSummary
 lazy from fogactors.features.messaging.event import Event
 lazy from fogactors.service.internals import ServiceInternals
@@ -133,16 +133,19 @@ class BlockingService(Facade["Service"]):
         return BlockingFlowHandle(self._run_on_client, submission.handle(self._service.internals))
 
     @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
-    def submit_many[R](self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
-        """Submit several tasks, and block until the broker confirms all of them. See `Service.submit_many`.
+    def submit_many[R](self, calls: Iterable[TaskCall[R] | Flow[R]]) -> list[BlockingHandle[R]]:
+        """Submit several tasks or flows, and block until all of them are confirmed. See `Service.submit_many`.
 
         Args:
-            calls: The tasks with their arguments, such as `charge.call(order) for order in orders`.
+            calls: The flows, and the tasks with their arguments, such as `charge.call(order) for order in orders`.
 
         Returns:
-            One blocking handle for each call, in the same order.
+            One blocking handle for each task or flow, in the same order.
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
+        for work in ready:
+            if isinstance(work, Work) and not isinstance(work, TaskCall):
+                read_generators(work)
         handles = self.run_in_loop(lambda service: service.submit_many(ready))
         return [self._wrap(handle) for handle in handles]
 

@@ -18,7 +18,6 @@ from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
     IdempotencyConflict,
     MessageTooLarge,
-    PartiallySubmitted,
     QueueFull,
     StoreError,
     StoreFull,
@@ -32,6 +31,7 @@ from fogactors.payloads.references import has_references, may_need_payloads
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import duplicate_result
+from fogactors.tasks.client.bulk import submit_all
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
@@ -59,8 +59,6 @@ from fogactors.wire.messages import Priority, TaskMessage
 from fogactors.wire.notes import without_notes
 from fogactors.wire.topology import DLX, RETRY_STEPS_S, retry_exchange
 
-MAX_IN_FLIGHT: Final = 200
-"""The maximum number of unconfirmed messages that `submit_many` can have in flight at one time."""
 CLOSE_S: Final = 3.0
 """The timeout in seconds for closing the reply queues."""
 
@@ -264,33 +262,7 @@ class Submitter:
             PartiallySubmitted: Some calls were not submitted. The `handles` attribute lists those that were, and
                 `__cause__` is the first error raised by a submission or by the generator.
         """
-        handles: dict[int, Handle[R]] = {}
-        errors: list[Exception] = []
-        numbered = enumerate(calls)
-
-        async def submit_next() -> None:
-            """Submit calls one at a time. Many of these senders run concurrently, and share the iterator."""
-            try:
-                while not errors:
-                    item = next(numbered, None)
-                    if item is None:
-                        return
-                    number, call = item
-                    if number + 1 < MAX_IN_FLIGHT:  # Add senders gradually, so that a small batch stays cheap.
-                        group.start_soon(submit_next)
-                    handles[number] = await self._submit(call)
-            except Exception as error:
-                errors.append(error)
-
-        async with anyio.create_task_group() as group:
-            group.start_soon(submit_next)
-
-        submitted = [handles[number] for number in sorted(handles)]
-        if errors:
-            raise PartiallySubmitted(
-                f"{len(submitted)} tasks were submitted before an error occurred: {errors[0]}", submitted
-            ) from errors[0]
-        return submitted
+        return await submit_all(self._submit, calls)
 
     async def submit_raw(
         self,

@@ -35,7 +35,7 @@ from fogactors.tasks.client.check import OPTIONAL_REQUEST_S
 from fogactors.tasks.client.hooks import ClientHooks, ResultHooks
 from fogactors.tasks.history import records_of_task
 from fogactors.tasks.requests import CENTER, HeldTaskStatus
-from fogactors.util.clock import loop_time, utc_now
+from fogactors.util.clock import utc_now
 from fogactors.wire.codec import decode
 from fogactors.wire.exceptions import brief
 from fogactors.wire.ids import FLOW, REVOCATION
@@ -43,8 +43,6 @@ from fogactors.wire.messages import Command, ControlReply, TaskResult, TaskState
 from fogactors.wire.operations import Cancellation, TaskStatus
 from fogactors.wire.topology import RETRY_STEPS_S
 
-REREAD_S: Final = 0.2
-"""How often to read the store while waiting for a task's status to appear, in seconds."""
 HISTORY_S: Final = 5.0
 """The timeout for searching the history, in seconds."""
 EXPIRED: Final = "its result has expired"
@@ -200,7 +198,7 @@ class Tracker:
 
         Args:
             task_id: The ID of the task.
-            wait_s: How long to wait for an executor to report the task, in seconds.
+            wait_s: How long to wait for the executors' replies if the store is unavailable or full, in seconds.
 
         Raises:
             StoreError: The store cannot be read, and no executor holds the task.
@@ -224,20 +222,13 @@ class Tracker:
         return status
 
     async def _read_status(self, task_id: str, wait_s: float) -> TaskStatus:
-        """Poll the store for a task's status, because executors report new tasks only after a delay."""
-        deadline = loop_time() + wait_s
-        while True:
-            remaining_s = deadline - loop_time()
-            record = await self.result(task_id)
-            if holder := holder_of(record):
-                task_id = holder
-                record = await self.result(holder)
-            status = await self._stored_status(task_id, record)
-            if status is not None:
-                return status
-            if remaining_s <= 0:
-                break
-            await anyio.sleep(min(remaining_s, REREAD_S))
+        record = await self.result(task_id)
+        if holder := holder_of(record):
+            task_id = holder
+            record = await self.result(holder)
+        status = await self._stored_status(task_id, record)
+        if status is not None:
+            return status
 
         held = await self._unwritten_status(task_id, wait_s)
         if held is not None:

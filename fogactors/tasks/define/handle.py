@@ -224,9 +224,8 @@ class Handle[R](str):
     async def status(self) -> TaskStatus:
         """Look up the current status of the task.
 
-        The status is read from the store, and may be about a second old. If the task is unfinished and no worker
-        reports it, the lookup takes about a second. In that case, the task is queued, is delayed or does not exist.
-        During a store outage, the workers are asked instead.
+        The status is read from the store, where a task that has started appears within 0.3 seconds. During a store
+        outage, the workers are asked instead.
 
         Returns:
             The task's state and progress.

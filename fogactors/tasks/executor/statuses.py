@@ -1,7 +1,7 @@
 """Copy the statuses of an executor's tasks to the store, so that clients do not have to ask every worker.
 
 The executor compares its tasks with the stored statuses at short intervals, and writes the differences in batches. A
-task that finishes within one interval is never written. The statuses of a dead worker expire.
+task that finishes within a quarter of an interval is never written. The statuses of a dead worker expire.
 
 Each status has a version, which increases only when the status changes. The store ignores writes of an older version,
 so a renewal, a retried write or a delayed write cannot replace a newer status.
@@ -79,7 +79,8 @@ class StatusWriter:
         is_review_due = now >= self._review_at
         if is_review_due:
             self._review_at = now + self._timings.executor_tick_s
-        return self._inspector.statuses(self._known, self._timings.status_s, review_suspended=is_review_due)
+        min_age_s = self._timings.status_s / 4
+        return self._inspector.statuses(self._known, min_age_s, review_suspended=is_review_due)
 
     async def _write(self, statuses: Mapping[str, HeldTaskStatus]) -> None:
         now = loop_time()
