@@ -12,7 +12,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import batched
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import anyio
 from msgspec.structs import replace
@@ -54,8 +54,15 @@ RENEW_AFTER: Final = 0.2
 GRACE: Final = 0.5
 """The fraction of a lease to wait after an outage before releasing expired permits, so that they can be renewed."""
 
-AddResult = Literal["added", "cancelled", "full", "unavailable"]
-"""The result of adding a task. After `full` or `unavailable`, the task must stay in the broker."""
+
+class Full(NamedTuple):
+    """The result of adding a task that does not fit. The tasks ahead of it need at least `drain_s` seconds to start."""
+
+    drain_s: float
+
+
+AddResult = Literal["added", "cancelled", "unavailable"] | Full
+"""The result of adding a task. After `Full` or `unavailable`, the task must stay in the broker."""
 _Addition = tuple[SavedTask, "asyncio.Future[AddResult]"]
 
 
@@ -432,8 +439,10 @@ class Claimer:
         for (task, result), position in zip(additions, reply.positions, strict=True):
             if position > 0:
                 tasks.append(SavedTask(replace(task.entry, position=position), task.body))
+            elif position == CANCELLED:
+                _resolve([(task, result)], "cancelled")
             else:
-                _resolve([(task, result)], "cancelled" if position == CANCELLED else "full")
+                _resolve([(task, result)], Full(reply.drains_s.get(task.entry.id, 0)))
         try:
             await self._backups.declare()
             await self._backups.publish(reply.backup_id, tasks)

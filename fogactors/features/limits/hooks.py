@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from fogactors.errors import BusError, MessageTooLarge, PayloadLost, StoreError, TaskArgumentError, TaskResultError
 from fogactors.features.limits.announcer import Announcer, rule_of
 from fogactors.features.limits.backups import Backups, SavedTask
-from fogactors.features.limits.claims import Claim, Claimer
+from fogactors.features.limits.claims import Claim, Claimer, Full
 from fogactors.features.limits.entries import entry_of, position_of
 from fogactors.features.limits.store import MAX_OVERFLOW_DELAY_S, Entry, LimitStore
 from fogactors.features.limits.suspensions import SuspensionHooks
@@ -133,9 +133,12 @@ class LimitHooks(ExecutorHooks):
             return Moved()
         if result == "cancelled":
             return await self._cancel_with_flow(held)
-        if result == "full":  # The first delays are short, because an earlier copy may be about to leave the list.
-            delay_s = min(OVERFLOW_BACKOFF * waited_s(task, self._config.now()), (task.hops + 1) ** 3)
-            return Postponed(min(max(delay_s, MIN_STEP_S), MAX_OVERFLOW_DELAY_S))
+        if isinstance(result, Full):
+            # The first delays are short, because an earlier copy may be about to leave the list.
+            backoff_s = min(OVERFLOW_BACKOFF * waited_s(task, self._config.now()), (task.hops + 1) ** 3)
+            # Each return from a delay queue writes the task to the broker's disk twice.
+            delay_s = max(backoff_s, result.drain_s / 2, MIN_STEP_S)
+            return Postponed(min(delay_s, MAX_OVERFLOW_DELAY_S))
         return Postponed(backoff_for_hops(task.hops))  # Another worker may be able to reach the store.
 
     async def _cancel_with_flow(self, held: HeldTask) -> Outcome:

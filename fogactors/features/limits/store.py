@@ -314,12 +314,14 @@ class Reply(Struct, frozen=True):
         positions: The position of each entry, 0 if it does not fit, or `CANCELLED`.
         backup_id: The ID to use for the backup of the added entries.
         waits_s: The seconds until a schedule is due, or infinity if it is empty. Only some schedules are included.
+        drains_s: The seconds that the tasks ahead need to start, by the ID of each entry that exceeds the budget.
     """
 
     positions: list[int]
     backup_id: str
     grants: list[Grant]
     waits_s: dict[str, float]
+    drains_s: dict[str, float]
 
 
 class Overview(Struct, frozen=True):
@@ -364,7 +366,7 @@ class LimitStore(FeatureStore):
 
         Unless `durable` is true, the embedded store replies without waiting for its journal.
         """
-        positions, backup_id, claims, waits = await _EXCHANGE.run(
+        positions, backup_id, claims, waits, overflows = await _EXCHANGE.run(
             self.transport, "exchange limited tasks", request=request, bodies=bodies, durable=durable
         )
         grants = [
@@ -372,7 +374,8 @@ class LimitStore(FeatureStore):
             for permit, entry, body, flags in claims
         ]
         waits_s = {name.decode(): float(wait or math.inf) for name, wait in waits}
-        return Reply(positions, backup_id.decode(), grants, waits_s)
+        drains_s = {task_id.decode(): drain_s for task_id, drain_s in overflows}
+        return Reply(positions, backup_id.decode(), grants, waits_s, drains_s)
 
     async def renew(self, permits: Sequence[str], lease_s: float) -> set[str]:
         """Extend the leases of permits, and return those that are lost."""

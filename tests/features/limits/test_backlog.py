@@ -6,6 +6,7 @@ import pytest
 from fogactors import Service, SharedLimit, gather
 from fogactors.embedded.store.registry import local_store
 from fogactors.features.limits.backlogs import limit_backlogs
+from fogactors.features.limits.hooks import LimitHooks
 from fogactors.features.limits.store import OWNERS, SHARE, LimitStore, Rule
 from fogactors.roles.dlq.budget_keeper import LimitsMeasured
 from fogactors.tasks.events import TaskStarted
@@ -202,3 +203,19 @@ async def test_backlog_of_twice_the_share_finishes_and_no_key_starves():
         shop.go.set()
         await shop.service.results(handles, timeout=600)
     assert sorted(shop.started) == list(range(count + 1))
+
+
+@pytest.mark.expensive
+async def test_overflowing_tasks_rarely_return_from_the_delay_queues(monkeypatch):
+    moves = []
+    move = LimitHooks._move
+    monkeypatch.setattr(LimitHooks, "_move", lambda *args: moves.append(None) or move(*args))
+    shop = Shop(rate="1/s")
+    shop.go.set()
+    memory = 4 << 20
+    count = int(SHARE * memory / 4000)
+    async with shop.testing(serve=("heavy",), skip_delays=False) as fog:
+        fog.store.max_memory = memory
+        handles = await shop.service.submit_many(shop.work.call(number, Order("x" * 4000)) for number in range(count))
+        await shop.service.results(handles, timeout=1.1 * count)
+    assert count < len(moves) < 4 * count

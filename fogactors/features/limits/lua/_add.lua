@@ -20,6 +20,18 @@ local function has_room(task)
   return state.waiting * size < spare and limit.bytes < (can_start and 8 or 2) * spare
 end
 
+-- Returns the least time in seconds that the waiting tasks of a key are expected to need for their starts.
+local function drain_s(key)
+  local state, limit = load_key(key)
+  local each_s = 0
+  for _, quota in ipairs(quotas_of(key)) do
+    each_s = math.max(each_s, quota.interval, quota.at_once > 0 and (limit.run_s or 0) / quota.at_once or 0)
+  end
+  return math.floor(state.waiting * each_s)
+end
+
+local overflows = {} -- The task ID and the `drain_s` of each task that does not fit.
+
 -- Returns a position at the back of a key's lists. Several workers move a burst in parallel, so the tasks that arrive
 -- together are sorted by the time at which they became due.
 local function next_position(state, task)
@@ -53,6 +65,7 @@ local function add(task, body)
   task.size = #body + TASK_BYTES
   if not has_room(task) then
     limit.overflows_until = now + MAX_OVERFLOW_DELAY_S
+    overflows[#overflows + 1] = {task.id, drain_s(task.key)}
     return 0
   end
 

@@ -64,7 +64,7 @@ end
 return run(function()
   local is_json, last = pcall(cjson.decode, call('GET', last_key) or '')
   if not is_json then last = {number = 0} end
-  if last.number > request.number then return {{}, '', {}, {}} end -- The holder no longer waits for this reply.
+  if last.number > request.number then return {{}, '', {}, {}, {}} end -- The holder no longer waits for this reply.
   release_permits(last)
 
   local positions = {}
@@ -83,5 +83,5 @@ return run(function()
   local waits, rows = save(), {}
   for name in pairs(is_due) do waits[name] = waits[name] or wait_for(name) end
   for name, wait in pairs(waits) do rows[#rows + 1] = {name, wait} end
-  return {positions, backup_id, claims, rows}
+  return {positions, backup_id, claims, rows, overflows}
 end)
