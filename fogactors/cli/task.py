@@ -43,13 +43,14 @@ from fogactors.util.units import span
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
-from fogactors.wire.messages import TaskState
+from fogactors.wire.messages import ControlReply, TaskState
 from fogactors.wire.operations import Cancellation, TaskStatus, TaskStep
 from fogactors.wire.redaction import Redactor
 
 EXIT_NOT_FOUND: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
 _ERASE_LINE: Final = "\r\x1b[K"
+_QUICK_REPLY_S: Final = 0.1
 _SEARCH_CHARS: Final = 200
 
 FOLLOW_S: Final = 0.5
@@ -152,7 +153,7 @@ async def _running(clients: Clients, limit: int) -> tuple[list[dict[str, Any]], 
     total = 0
     store = await clients.open_store()
     bus = await clients.open_bus()
-    for reply in await CommandClient(bus).ask("inspect"):
+    for reply in await _inspect_executors(CommandClient(bus), store):
         with suppress(*BAD_VALUE):
             inspection = msgspec.json.decode(reply.data or b"", type=Inspection)
             total += inspection.load.running
@@ -160,6 +161,17 @@ async def _running(clients: Clients, limit: int) -> tuple[list[dict[str, Any]], 
                 run_s = max(0.0, (store.clock.now() - status.since).total_seconds())
                 rows.append({"id": id_, "run_s": round(run_s, 3), **msgspec.structs.asdict(status)})
     return sorted(rows, key=lambda row: row["since"])[:limit], total
+
+
+async def _inspect_executors(commands: CommandClient, store: Store) -> list[ControlReply]:
+    """Return the executors' replies. Wait for slow ones only if the heartbeats show that some are missing."""
+    replies = await commands.ask("inspect", wait_s=_QUICK_REPLY_S)
+    with suppress(StoreError):
+        beats = await store.heartbeats(prune=False)
+        expected = sum(max(1, beat.process) * max(1, len(beat.services)) for beat in beats if beat.cpu)
+        if 0 < expected <= len(replies):
+            return replies
+    return await commands.ask("inspect")
 
 
 async def _search(clients: Clients, wanted: TaskFilter, limit: int) -> tuple[list[dict[str, Any]], int]:

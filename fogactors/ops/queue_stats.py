@@ -4,9 +4,11 @@ For RabbitMQ, the data comes from the management API. If the API is unavailable,
 and consumer counts. `fogactors up` provides the data through an RPC service that it runs alongside its store.
 """
 
+from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
@@ -17,6 +19,8 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Message
 from fogactors.bus.management import Management
+from fogactors.core.loops import every
+from fogactors.core.scopes import background
 from fogactors.embedded.broker import MemoryBroker, QueueDepth
 from fogactors.errors import (
     AccessRefused,
@@ -299,20 +303,20 @@ async def _by_declares(clients: Clients, names: Sequence[str], *, reason: str) -
 
 
 class Measure(Struct, frozen=True):
-    """A request to sample queue statistics for a number of seconds."""
-
-    seconds: float = MEASURE_S
+    """A request for the queue statistics."""
 
 
 @asynccontextmanager
 async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerator[None]:
-    """Serve requests for an embedded broker's queue statistics."""
+    """Serve requests for an embedded broker's queue statistics. The rates cover the last one or two samples."""
+    samples = deque([(loop_time(), broker.depths())], maxlen=2)
 
-    async def measure(request: Measure) -> Queues:
-        before = broker.depths()
-        started_at = loop_time()
-        await anyio.sleep(request.seconds)
-        passed_s = loop_time() - started_at
+    def sample() -> None:
+        samples.append((loop_time(), broker.depths()))
+
+    async def measure(_: Measure) -> Queues:
+        started_at, before = samples[0]
+        passed_s = max(MEASURE_S, loop_time() - started_at)
         # Exclude the internal RPC queues, so that this request is not counted.
         depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
@@ -323,7 +327,7 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
         journal_error = broker.journal.last_error if broker.journal else ""
         return Queues(queues=tuple(queues), journal_error=journal_error)
 
-    async with RPCServer(session, QUEUES, concurrency=100) as server:
+    async with background(partial(every, MEASURE_S, sample)), RPCServer(session, QUEUES, concurrency=100) as server:
         server.register_handler(measure)
         await server.start()
         yield
