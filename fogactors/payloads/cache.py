@@ -249,8 +249,9 @@ class Cache:
         """Create a payload's directory if necessary, mark it as used, and return it."""
         path = self.root / payload_id
         used = time() + lease_s
-        self.root.mkdir(0o700, parents=True, exist_ok=True)
-        path.mkdir(exist_ok=True)
+        if not path.is_dir():
+            self.root.mkdir(0o700, parents=True, exist_ok=True)
+            path.mkdir(exist_ok=True)
         if lease_s or path.stat().st_mtime < used:
             os.utime(path, (used, used))
         return path

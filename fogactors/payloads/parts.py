@@ -71,6 +71,10 @@ async def for_each[T](items: Sequence[T], handle: Callable[[T], Awaitable[None]]
 
     If several items fail, as in an outage, raise only the first error, so that callers can catch it by its class.
     """
+    if len(items) <= 1:  # A task group would cost more than the transfer of a small file.
+        for item in items:
+            await handle(item)
+        return
     pending = iter(items)
 
     async def work() -> None:

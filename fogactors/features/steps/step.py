@@ -9,8 +9,8 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
-from typing import Any, Final
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple
 
 import anyio
 import anyio.to_thread
@@ -98,10 +98,10 @@ class Step:
         self._taken: set[str] = taken if task_id else set()  # All direct calls share the default context.
         self._store = step_client() if task_id else None
 
-        # A built-in function may have no signature.
-        inspected = (lambda: None) if inspect.isbuiltin(call.func) else call.func
-        self._function = Function(inspected, f"step {name!r}", TaskDefinitionError)
-        self._encode_result, self._decode_result = _codec_for(self._function, call)
+        try:
+            self._is_async, self._encode_result, self._decode_result = _codec_for(call)
+        except TaskDefinitionError as error:
+            raise TaskDefinitionError(f"step {name!r}: {error}") from error
 
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
@@ -111,7 +111,7 @@ class Step:
                 if stored is not None:
                     return self._decode(stored)
 
-            if self._function.is_async:
+            if self._is_async:
                 outcome = self._call()
             else:
                 outcome = await self._call_in_thread()
@@ -149,8 +149,9 @@ class Step:
     def run_blocking(self) -> Any:
         """Run the step like `run`, but synchronously in the task's thread."""
         store = self._store
-        if self._function.is_async or (store is not None and in_event_loop()):
-            raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
+        if self._is_async or (store is not None and in_event_loop()):
+            text = "blocking_step is for synchronous code; use `await ctx.step(...)`"
+            raise TaskDefinitionError(f"step {self._name!r}: {text}")
         with reserving(self._taken, self._name), is_in_step.set(True):
             value = None
             if store is not None:
@@ -185,8 +186,16 @@ class Step:
             raise TaskResultError(text) from error
 
 
-def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """Return the encoder and decoder for a step's result. Raises `TaskDefinitionError` for an unsupported type."""
+class _StepCodec(NamedTuple):
+    """Whether a step's function is async, and the functions that encode and decode its result."""
+
+    is_async: bool
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], Any]
+
+
+def _codec_for(call: partial[Any]) -> _StepCodec:
+    """Return the codec for a step's result. Raises `TaskDefinitionError` for an unsupported type."""
     method = call.func
     step_decoder = getattr(method, "step_decoder", None)
     if inspect.ismethod(method) and step_decoder is not None:
@@ -197,12 +206,24 @@ def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], 
         def decode(stored: bytes) -> Any:
             return step_decoder(method.__self__, inflate(stored), call)
 
-        return encode, decode
+        return _StepCodec(Function(method).is_async, encode, decode)
 
+    is_permanent = inspect.isfunction(method) and "<locals>" not in method.__qualname__
+    return _cached_codec(method) if is_permanent else _annotated_codec(method)
+
+
+def _annotated_codec(fn: Callable[..., Any]) -> _StepCodec:
+    """Return the codec for a function's return annotation."""
+    inspected = (lambda: None) if inspect.isbuiltin(fn) else fn  # A built-in function may have no signature.
+    function = Function(inspected, error=TaskDefinitionError)
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
     if contains_handle(decoder.validate()):
         raise function.definition_error(
             "the return annotation cannot contain Handle, because only the task ID is stored; "
             "replace Handle with str, or pass the submit method directly: ctx.step(name, task.submit)"
         )
-    return partial(encode_result, decoder), partial(decode_with, decoder, allows_subset=False)
+    decode = partial(decode_with, decoder, allows_subset=False)
+    return _StepCodec(function.is_async, partial(encode_result, decoder), decode)
+
+
+_cached_codec: Final = lru_cache(maxsize=1024)(_annotated_codec)
