@@ -220,7 +220,7 @@ $(THEIRS): $(PY) bench/requirements.txt pyproject.toml
 	@touch $@
 
 bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench BENCH=everyday
-	@for part in $(or $(BENCH),everyday compare drain features); do \
+	@for part in $(or $(BENCH),everyday wide compare drain features); do \
 		echo "== bench/$$part.py"; $(PY) -m tests.services run -- $(PY) "bench/$$part.py" $(ARGS) || exit 1; done
 
 bench-actors: $(DEV) ## Compare durable actors with tasks and with Ray, e.g. make bench-actors ARGS=--quick

@@ -27,6 +27,7 @@ from fogactors.testing import EventRecorder, eventually, fog
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import Command, Control, ControlReply
 from fogactors.wire.topology import CONTROL, REPLIES, TASK_CONTROL, command_exchange, retry_exchange
+from tests.support.polling import reported
 
 pytestmark = pytest.mark.asyncio
 
@@ -199,7 +200,7 @@ async def test_draining_program_still_handles_status_and_cancel_commands():
             await recorder.wait_for(TaskStarted, task_id=handle.id)
             leaving.set()
             await eventually(lambda: state_of(program.system.tree(), "executor") == "stopping", "it drains")
-            found.append((await handle.status()).state)
+            found.append((await reported(handle.status)).state)
             found.append((await handle.cancel()).found)
 
     recorder, leaving = EventRecorder(events), anyio.Event()

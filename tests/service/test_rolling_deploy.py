@@ -17,6 +17,7 @@ from fogactors.testing.kit import eventually
 from fogactors.testing.recorder import EventRecorder
 from fogactors.util.tracing import causation_id
 from tests.support.errors import Mentions, raises
+from tests.support.polling import reported
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -74,7 +75,7 @@ async def test_log_and_status_report_argument_mismatch():
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
         handle = await mail.submit(1, "de")
         await eventually(lambda: system.ready("retry.1") == 1, "delayed")
-        assert (await handle.status()).note == Mentions("unknown", "`language`")
+        assert (await reported(handle.status)).note == Mentions("unknown", "`language`")
         assert str(*system.recorder.of(MessageUnknown)) == Mentions("unknown", "`language`")
 
 

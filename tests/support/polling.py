@@ -31,3 +31,15 @@ def have_exited(processes: Iterable[psutil.Process]) -> bool:
             if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
                 return False
     return True
+
+
+async def reported(look_up):
+    """Return a task's first status that its worker has stored. `look_up` is a function such as `handle.status`."""
+    statuses = []
+
+    async def is_reported() -> bool:
+        statuses.append(await look_up())
+        return statuses[-1].state != "queued or unknown"
+
+    await eventually(is_reported, "the task's status")
+    return statuses[-1]

@@ -24,6 +24,7 @@ from fogactors.wire import fog_topology
 from fogactors.wire.messages import DeadLetterUpdate, TaskResult
 from fogactors.wire.operations import Cancellation, TaskStatus
 from tests.support.errors import Mentions, raises
+from tests.support.polling import reported
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Refusing, fog, settled
 
@@ -226,8 +227,8 @@ async def test_status_includes_worker_start_time_and_attempt():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        with anyio.fail_after(30):  # The lookup returns when the status appears, before its own timeout.
-            found = await system.submitter.results._tracker.where(handle.id, wait_s=60)
+        await anyio.sleep(0.3)
+        found = await handle.status()
         assert found == TaskStatus(
             task_id=handle.id, state="running", name=tasks.hold.name, worker=WORKER, attempts=1, since=started.at
         )
@@ -247,7 +248,7 @@ async def test_status_finds_task_in_run_queue():
             await system.submit(tasks.hold, name, "gate")
         handle = await system.submit(tasks.note, "waits")
         await eventually(lambda: sum(d.unsettled for d in system.broker.depths().values()) >= 5, "it is in hand")
-        found = await handle.status()
+        found = await reported(handle.status)
         assert (found.state, found.worker, found.attempts) == ("waiting", WORKER, 1)
         tasks.gate("gate").set()
         await settled(system)
@@ -311,7 +312,7 @@ async def test_cancel_reports_task_that_stopped_before_the_command_arrived():
             await system.recorder.wait_for(TaskFinished, timeout=120)
 
         tracker = Tracker(system.bus, local_store(system.store), CLIENT_HOOKS, open_bus=open_slowly)
-        assert (await tracker.where(handle.id)).state == "running"
+        assert (await reported(lambda: tracker.where(handle.id))).state == "running"
         cancellation = await tracker.cancel(handle.id)
         assert (cancellation.found, cancellation.worker) == ("running", WORKER)
         assert (await tracker.cancel(handle.id)).found == "not held"

@@ -23,7 +23,7 @@ from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.client.tracker import THREAD
 from tests.support.errors import Mentions
 from tests.support.fog import Command, Fog, connected, submitting
-from tests.support.polling import eventually
+from tests.support.polling import eventually, reported
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -224,6 +224,7 @@ async def test_where_and_cancel_commands_report_task_status(fog):
         running, done = it.submitter.results.handle(submitted.out.strip()), await it.submit("once")
         assert await done.result(10) == 1
         await eventually(lambda: it.ticks > 1, "it runs")
+        await reported(running.status)
 
         where = await fog.run("task", "status", running.id)
         assert (where.code, where.err) == (0, "")

@@ -22,6 +22,7 @@ from fogactors.testing.assembly import fog as any_fog
 from fogactors.testing.store import KitKeyspace
 from fogactors.util.clock import utc_now
 from fogactors.wire.codec import encode
+from tests.support.polling import reported
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, Refusing, fog, virtual
@@ -50,7 +51,7 @@ async def test_status_sends_no_broker_messages(tiers):
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         before = messages()
-        assert (await handle.status()).state == "running"
+        assert (await reported(handle.status)).state == "running"
         assert (await system.submitter.results._tracker.where("a-1", wait_s=0.05)).state == "queued or unknown"
         assert (len(buses), messages()) == (len(tiers), before)
         tasks.gate("a").set()
@@ -227,7 +228,7 @@ async def test_status_shows_latest_progress_of_task_waiting_for_subtask():
 
     async with any_fog(registry=registry, timings=QUICK, roles=EXECUTOR, drain_s=0) as system:
         handle = await system.submit(parent)
-        assert (await handle.status()).progress is None
+        assert (await reported(handle.status)).progress is None
         contexts[0].progress(0.5, "caf\udce9")  # A file name may contain surrogates.
         await eventually(has_progress, "the new progress")
 

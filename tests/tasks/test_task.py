@@ -18,6 +18,7 @@ from typing import Any, Literal
 import msgspec
 import pydantic
 import pytest
+from msgspec.structs import replace
 
 import fogactors
 from fogactors import chain
@@ -34,6 +35,7 @@ from fogactors.tasks.define.options import TaskOptions
 from fogactors.tasks.define.registry import Registry, default_registry
 from fogactors.tasks.define.retry import RetryPolicy
 from fogactors.tasks.define.task import TaskDef, call_of
+from fogactors.wire.messages import UNSET_LABEL
 from tests.support.errors import Mentions, raises
 
 task = functools.partial(fogactors.task, registry=Registry())
@@ -97,9 +99,10 @@ async def test_async_task_can_be_awaited() -> None:
 
 def test_decorator_stores_settings() -> None:
     assert (resize.name, resize.mode, resize.module) == ("resize", "async", __name__)
-    assert resize.settings == TaskOptions(
+    declared = TaskOptions(
         priority="high", cpu=2.0, memory_mb=256, time_limit=30, deadline_s=60, retry=RetryPolicy(attempts=4)
     )
+    assert resize.settings == replace(declared, unset=UNSET_LABEL)
 
 
 def test_settings_have_defaults() -> None:

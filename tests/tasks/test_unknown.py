@@ -12,6 +12,7 @@ from fogactors.tasks.events import MessageDeadLettered, MessageUnknown
 from fogactors.testing.assembly import fog
 from fogactors.testing.kit import eventually
 from tests.support.errors import Mentions, raises
+from tests.support.polling import reported
 
 pytestmark = pytest.mark.asyncio
 
@@ -49,6 +50,6 @@ async def test_status_of_unknown_task_says_it_is_waiting_for_redelivery():
     async with fog(registry=Registry(), unknown_for_s=3600.0, skip_delays=False) as system:
         handle = await system.submitter.submit_raw("mistyped", ARGS)
         await eventually(lambda: system.ready("retry.1") == 1, "put aside")
-        found = await system.submitter.results.where(handle.id)
+        found = await reported(handle.status)
         assert (found.state, found.name) == ("waiting", "mistyped")
         assert found.note == Mentions("1 s")

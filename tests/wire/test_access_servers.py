@@ -226,7 +226,11 @@ async def test_restricted_users_can_cancel_pause_and_drain(fog: Fog, walled: Wal
     args = json.dumps({"mark": str(tmp_path / "mark"), "until": str(tmp_path / "until")})
     sent = await fog.submit("hold", "--args", args, "--no-wait", **submitter)
     await eventually((tmp_path / "mark").exists, f"the task runs, {sent} {executor}")
-    assert (await fog.run("task", "status", sent.out.strip(), **submitter)).out.split()[1] == "running"
+
+    async def is_running():
+        return (await fog.run("task", "status", sent.out.strip(), **submitter)).out.split()[1] == "running"
+
+    await eventually(is_running, "the status")
     assert (await fog.run("task", "cancel", sent.out.strip(), **submitter)).code == 0
     refused = await fog.run("pause", **submitter)
     assert (refused.code, " ".join(refused.said) == Mentions("pause", "operator")) == (2, True), refused

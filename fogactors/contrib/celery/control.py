@@ -87,7 +87,9 @@ async def _revoke(service: Service, ids: list[str], number: int | None) -> set[s
                 running.add(celery_id)
         if number is not None:
             await service.internals.cancel(signal_request(revocation_of(celery_id), number))
-            await service.internals.cancel(task_id_of(celery_id))
+            cancellation = await service.internals.cancel(task_id_of(celery_id))
+            if cancellation.found == "running":  # The task may be too new to have a stored status.
+                running.add(celery_id)
 
     await asyncio.gather(*map(revoke, ids))
     return running

@@ -263,15 +263,18 @@ def _recording(members: Iterator[object], record: list[object]) -> Iterator[obje
 
 def read_generators(flow: object) -> None:
     """Read the remaining members of a flow's gathers into memory, so that another thread can submit the flow."""
-    if isinstance(flow, _Gather):
-        flow.load()
-        parts = flow.known
-    elif isinstance(flow, _Chain):
-        parts = flow.steps
-    else:
-        parts = [flow.flow] if isinstance(flow, _Guarded) else []
-    for part in parts:
-        read_generators(part)
+    if not isinstance(flow, Flow):  # The submission reports an invalid step.
+        return
+    part = _checked(cast("object", flow))
+    if isinstance(part, _Gather):
+        part.load()
+        for member in part.known:
+            read_generators(member)
+    elif isinstance(part, _Chain):
+        for step in part.steps:
+            read_generators(step)
+    elif isinstance(part, _Guarded):
+        read_generators(part.flow)
 
 
 def empty_handle[R](flow: Flow[R]) -> FlowHandle[R]:

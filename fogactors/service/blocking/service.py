@@ -144,7 +144,7 @@ class BlockingService(Facade["Service"]):
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
         for work in ready:
-            if isinstance(work, Work) and not isinstance(work, TaskCall):
+            if not isinstance(work, TaskCall):
                 read_generators(work)
         handles = self.run_in_loop(lambda service: service.submit_many(ready))
         return [self._wrap(handle) for handle in handles]

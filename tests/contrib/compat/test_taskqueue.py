@@ -36,7 +36,7 @@ from fogactors.wire.work import declared_work, work_queue
 from tests.features.messaging.support import DEADLINE_S, Got, word
 from tests.support.backend import Backend, OpenBackend
 from tests.support.errors import raises
-from tests.support.polling import eventually
+from tests.support.polling import eventually, reported
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -438,7 +438,7 @@ async def test_tasks_run_without_a_store_but_features_that_need_it_raise(open_ba
         await got.wait(2)
         handle = await queue.submit("waits", "x")
         await gate.got.wait(1)
-        assert (await handle.status()).state == "running"
+        assert (await reported(handle.status)).state == "running"
         for what in (handle.result(1), handle.cancel(), queue.submit("t", idempotency_key="k")):
             with raises(ConfigError, queue.name, "store"):
                 await what

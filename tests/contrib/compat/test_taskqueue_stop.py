@@ -14,7 +14,7 @@ from fogactors.core import ChildSpec
 from fogactors.errors import BusUnavailable
 from tests.features.messaging.support import DEADLINE_S, Got, word
 from tests.support.backend import Backend, OpenBackend
-from tests.support.polling import eventually
+from tests.support.polling import eventually, reported
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -50,7 +50,7 @@ async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_b
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(worker.stop)
                 await eventually(lambda: _is_stopping(worker), "it takes no more")
-                assert (await handles[0].status()).state == "running"
+                assert (await reported(handles[0].status)).state == "running"
                 for each in handles:
                     told = await each.cancel()
                     assert (told.state, told.found) == ("cancelled", "running")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from fogactors import Context, Event, File, Flow, gather
+from fogactors.payloads.cache import content_id, local_cache
 from tests.support.polling import eventually
 from tests.tasks.payloads.support import MIB, data, used_bytes
 
@@ -207,3 +208,18 @@ async def test_task_that_is_called_directly_has_a_scratch_directory(service):
         return File(ctx.scratch_dir / "report")
 
     assert export().path.read_text() == "total"
+
+
+async def test_many_equal_files_share_a_cache_entry_of_bounded_size(service):
+    @service.task
+    async def split(ctx: Context = Context()) -> list[File]:
+        paths = [ctx.scratch_dir / f"page-{number}" for number in range(100)]
+        for path in paths:
+            path.write_text("blank")
+        pages = [File(path) for path in paths]
+        assert len(list((local_cache().root / content_id(b"blank")).iterdir())) < 20
+        return pages
+
+    async with service.testing():
+        pages = await (await split.submit()).result(30)
+        assert [(page.name, page.path.read_text()) for page in pages] == [(f"page-{n}", "blank") for n in range(100)]

@@ -170,6 +170,7 @@ def test_task_propagates_types_progress_and_correlation_id(backend: BlockingBack
         assert said.wait(20)
         with pytest.raises(ResultTimeout):
             handle.result(0.1)
+        eventually_sync(lambda: handle.status().progress, "the progress")
         status = handle.status()
         assert (status.state, status.progress, status.note) == ("running", 0.5, "half of it")
         go.set()
