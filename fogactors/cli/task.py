@@ -168,8 +168,8 @@ async def _inspect_executors(commands: CommandClient, store: Store) -> list[Cont
     replies = await commands.ask("inspect", wait_s=_QUICK_REPLY_S)
     with suppress(StoreError):
         beats = await store.heartbeats(prune=False)
-        expected = sum(max(1, beat.process) * max(1, len(beat.services)) for beat in beats if beat.cpu)
-        if 0 < expected <= len(replies):
+        is_counted = all(beat.executors for beat in beats if beat.cpu or beat.process)
+        if is_counted and 0 < sum(beat.executors for beat in beats) <= len(replies):
             return replies
     return await commands.ask("inspect")
 

@@ -158,10 +158,10 @@ class _CentralTracker(Tracker):
         self, task_id: str, *, name: str = "", result_ttl: float | None = None, wait_s: float = COMMAND_WAIT_S
     ) -> Cancellation:
         result = await super().result(task_id)
-        if result is not None:
-            if result.see is None:
-                return await super().cancel(task_id, name=name, result_ttl=result_ttl, wait_s=0)
+        if result is not None and result.see is not None:
             task_id = result.see
+        elif result is not None and result.state != "cancelled":  # The center may not know of a local cancellation.
+            return await super().cancel(task_id, name=name, result_ttl=result_ttl, wait_s=0)
         reply = await ask_relay(self._store, CancelRequest(task_id, name, wait_s, result_ttl))
         return json.decode(reply, type=Cancellation)
 

@@ -360,6 +360,7 @@ class _HeartbeatThread:
             instance=context.instance,
             uplink=context.uplink.report,
             process=context.part.number,
+            executors=len(self.loads),
             memory_percent=round(psutil.virtual_memory().percent),
             **asdict(total(self.loads)),
         )

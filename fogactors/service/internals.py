@@ -15,7 +15,7 @@ from fogactors.features.actors.turn import current_turn
 from fogactors.features.messaging.rpc_reply import decode_reply
 from fogactors.parts import required
 from fogactors.service.connection import ServiceConnection
-from fogactors.tasks.client.bulk import submit_all
+from fogactors.tasks.client.bulk import MAX_IN_FLIGHT, submit_all
 from fogactors.tasks.define.devices import needs_label
 from fogactors.tasks.define.handle import Handle
 from fogactors.tasks.define.registry import Registry
@@ -219,6 +219,8 @@ class ServiceInternals:
 
     async def submit_many[R](self, calls: Iterable[TaskCall[R] | Flow[R]]) -> list[Handle[R]]:
         """Submit several tasks and flows. See `Service.submit_many`."""
+        if isinstance(calls, Work):
+            raise TaskDefinitionError(f"submit_many takes a list, not {calls!r:.80}; use submit instead")
         remaining = map(self._checked, calls)
         flows: list[Flow[R]] = []
 
@@ -234,7 +236,14 @@ class ServiceInternals:
         handles = [handle.of(self) for handle in leading]
         if not flows:
             return handles
-        return await submit_all(self.submit, itertools.chain(flows, remaining), handles)
+        in_flight = MAX_IN_FLIGHT if current_turn() is None else 1  # An actor's messages keep their order.
+        return await submit_all(self._submit_one, itertools.chain(flows, remaining), handles, in_flight)
+
+    async def _submit_one[R](self, work: TaskCall[R] | Flow[R]) -> Handle[R]:
+        if not isinstance(work, TaskCall):
+            return await self.submit_flow(work)
+        handle = await self.send(lambda client: client.submit(work))
+        return handle.of(self)
 
     def _checked[R](self, work: TaskCall[R] | Flow[R]) -> TaskCall[R] | Flow[R]:
         if isinstance(work, TaskCall):

@@ -46,6 +46,7 @@ from fogactors.tasks.define.task import AsyncTaskDef, SyncTaskDef, TaskCall, Tas
 from fogactors.tasks.define.unawaited import must_await
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import from_json
+from fogactors.wire.ids import FLOW
 from fogactors.wire.signatures import Function
 lazy from fogactors.core import ChildSpec, SupervisorSpec
 lazy from fogactors.features.actors.define import ActorType, Durable, type_of
@@ -694,7 +695,7 @@ class Service:
         return await self.internals.submit(task, *args, **kwargs)
 
     @must_await("service.blocking.submit_many(calls)")
-    @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
+    @step_decoder(lambda self, stored, _: [_handle_of(self, work_id) for work_id in from_json(stored, list[str])])
     async def submit_many[R](self, calls: Iterable[TaskCall[R] | Flow[R]]) -> list[Handle[R]]:
         """Submit several tasks or flows concurrently, and wait until all of them are confirmed.
 
@@ -923,3 +924,7 @@ def _retry_policy(retry: RetryPolicy | int) -> RetryPolicy:
 
 def _decode_event(stored: bytes) -> Event[Any]:
     return codec_for(Event).decode(stored, allows_subset=True)
+
+
+def _handle_of(service: Service, work_id: str) -> Handle[Any]:
+    return service.flow(work_id) if work_id.endswith(FLOW) else service.handle(work_id)

@@ -203,7 +203,7 @@ def _key(heartbeat: Heartbeat) -> str:
 def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
     """Combine the heartbeats of a worker's processes. Each of them reports the whole capacity, but its own load."""
     whole = max(beats, key=lambda beat: (bool(beat.cpu), beat.at))
-    for name in ("cpu_used", "memory_used_mb", "running", "waiting", "unrecorded"):
+    for name in ("cpu_used", "memory_used_mb", "running", "waiting", "unrecorded", "executors"):
         setattr(whole, name, round(sum(getattr(beat, name) for beat in beats), 3))
     problems = ("unknown", "quarantined", "isolated", "failing_jobs", "restarting_actors", "process_problems")
     for name in ("services", "resource_problems", *problems):

@@ -238,6 +238,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
         process: The number of a worker process. `Store.heartbeats` merges the processes of a worker, and reports their
             count here.
+        executors: The number of executors that have reported their load.
         uplink: The state of the uplink, if the process runs an edge site.
         interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
@@ -263,6 +264,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     labels: tuple[Text, ...] = ()
     instance: Text = ""
     process: Count = 0
+    executors: Count = 0
     uplink: UplinkReport | None = None
     interval_s: Seconds = 0.0
     failing_jobs: tuple[Text, ...] = ()

@@ -126,6 +126,23 @@ def _hang(log: list[str]):
     return hang
 
 
+async def test_cancelling_a_workflow_at_the_site_cancels_its_central_task(tmp_path):
+    async with Network.open(tmp_path) as net:
+        hang = net.hub.task(name="hang")(_hang(net.ran))
+
+        @net.cams.task(name="workflow")
+        async def workflow(ctx: Context = Context()) -> None:
+            await ctx.run("central", hang.call())
+
+        async with net.worker(), net.running_site():
+            net.cams.url = net.cams.store = net.hub.url
+            async with net.cams, net.site_worker():
+                handle = await workflow.submit()
+                await eventually(lambda: net.ran == ["started"])
+                await handle.cancel()
+                await eventually(lambda: net.ran == ["started", "stopped"])
+
+
 async def test_cancel_by_id_reaches_a_forwarded_task(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site() as site:
         tracker = SiteTracker(site.program.clients.bus, site.program.clients.store, CLIENT_HOOKS)

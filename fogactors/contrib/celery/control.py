@@ -83,13 +83,14 @@ async def _revoke(service: Service, ids: list[str], number: int | None) -> set[s
         await service.internals.cancel(revocation_of(celery_id))
         with anyio.move_on_after(STATUS_S):
             status = await service.internals.where(task_id_of(celery_id))
+            while status.state == "queued or unknown":
+                await anyio.sleep(STATUS_S / 6)
+                status = await service.internals.where(task_id_of(celery_id))
             if status.state == "running":
                 running.add(celery_id)
         if number is not None:
             await service.internals.cancel(signal_request(revocation_of(celery_id), number))
-            cancellation = await service.internals.cancel(task_id_of(celery_id))
-            if cancellation.found == "running":  # The task may be too new to have a stored status.
-                running.add(celery_id)
+            await service.internals.cancel(task_id_of(celery_id))
 
     await asyncio.gather(*map(revoke, ids))
     return running

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from itertools import starmap
 from typing import cast
 
 from fogactors.errors import BusUnavailable, StoreError, TaskResultError
@@ -25,13 +26,14 @@ async def cancel_children(executor: ExecutorContext, held: HeldTask, *, is_certa
         BusError: The cancellation must be repeated. During a store outage, only if the task `is_certain` to have steps.
     """
 
-    async def cancel(child: str) -> None:
+    async def cancel(child: str, name: str) -> None:
+        service = cast("TaskClient | None", services.get(name) if name else None) or service_of(executor, held)
         with suppress(TaskResultError):  # The flow was never stored.
-            await service_of(executor, held).cancel(child)
+            await service.cancel(child)
 
     try:
         children = await StepStore(executor.store).children(held.task.id)
-        await asyncio.gather(*map(cancel, children))
+        await asyncio.gather(*starmap(cancel, children.items()))
     except StoreError as error:
         if is_certain:
             raise BusUnavailable(f"the work of task {held.task.id} cannot be cancelled: {error}") from error

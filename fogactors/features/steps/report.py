@@ -27,7 +27,9 @@ class StepReports(ResultHooks):
     """The hooks that report a task's steps, its waits and the work that it runs."""
 
     async def children(self, task_id: str) -> list[str]:
-        return await StepStore(self.store).children(task_id)
+        children = await StepStore(self.store).children(task_id)
+        finished = set(await self.store.finished(list(children))) if children else set[str]()
+        return [child for child in children if child not in finished]
 
     async def complete(self, status: TaskStatus) -> TaskStatus:
         if status.task_id.endswith(FLOW):

@@ -18,6 +18,7 @@ If that work fails, its outcome is the value of the round that is one higher tha
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Literal
 
 from msgspec import Struct, json
@@ -29,6 +30,7 @@ from fogactors.store.pending import PENDING_TTL_S, PendingStore
 from fogactors.store.results import FollowUp
 from fogactors.store.scripts import LuaScript
 from fogactors.wire.access import EXECUTORS, RECORDERS, SUBMITTERS, RedisGrants
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import UTC
 
 PREFIX: Final = "fog:steps:"
@@ -58,6 +60,7 @@ class Wait(Struct, frozen=True, omit_defaults=True):
         schema: The JSON schema of a signal.
         fingerprint: The `TaskMessage.fingerprint` of the task that waits for a signal.
         child: The ID of the task or flow that the wait runs. In round 0, it may not have been submitted yet.
+        service: The name of the child's service, which an edge site may forward to the center.
         since: When the wait started, on the store's clock.
         clock_offset: The offset of that clock. See `TaskMessage`.
     """
@@ -66,6 +69,7 @@ class Wait(Struct, frozen=True, omit_defaults=True):
     schema: dict[str, Any] = {}
     fingerprint: str | None = None
     child: str = ""
+    service: str = ""
     since: UTC | None = None
     clock_offset: float | None = None
 
@@ -120,11 +124,15 @@ class StepStore(FeatureStore):
         """Return all fields of a task's steps. Only those of a `Wait` include their value."""
         return _by_name(await _OUTLINE.run(self.transport, "list the steps", steps=steps_key(task_id), durable=False))
 
-    async def children(self, task_id: str) -> list[str]:
-        """Return the IDs of the tasks and flows that a task has started with `run`."""
-        fields = await self.outline(task_id)
-        waits = [json.decode(value, type=Wait) for name, value in fields.items() if name.startswith(WAIT)]
-        return sorted({wait.child for wait in waits if wait.child})
+    async def children(self, task_id: str) -> dict[str, str]:
+        """Return the service of each task and flow that a task has started with `run`, by ID."""
+        children: dict[str, str] = {}
+        for name, value in sorted((await self.outline(task_id)).items()):
+            with suppress(*BAD_VALUE):  # A damaged wait must not hide the others.
+                wait = json.decode(value, type=Wait) if name.startswith(WAIT) else Wait()
+                if wait.child:
+                    children[wait.child] = wait.service
+        return children
 
     async def signal(self, task_id: str, name: str, value: str) -> str:
         """Store a field like `put`, and resume the task if it is suspended. Raises `StoreFull`."""

@@ -38,6 +38,8 @@ OUTAGE_DELAY_S: Final = 4.0
 class ChildService(TaskClient, Protocol):
     """The interface that `run` requires from the service of its work."""
 
+    name: str
+
     async def reserve_id(self, work: Work[Any]) -> str: ...
     async def submit_reserved(self, work: Work[Any], work_id: str) -> str: ...
     async def peek(self, task_id: str) -> TaskResult | None: ...
@@ -162,11 +164,11 @@ class Waits:
             return json.decode(submitted, type=Wait).child
 
         new_id = await service.reserve_id(work)
-        reserved, _ = await self._start(self._field(WAIT, 0, "run", name), Wait(child=new_id))
+        reserved, _ = await self._start(self._field(WAIT, 0, "run", name), Wait(child=new_id, service=service.name))
         work_id = reserved.child
         if work_id == new_id or await service.peek(work_id) is None:
             work_id = await service.submit_reserved(work, work_id)
-        wait, _ = await self._start(submitted_field, Wait(child=work_id))
+        wait, _ = await self._start(submitted_field, Wait(child=work_id, service=service.name))
         return wait.child
 
     async def _find_result(
@@ -174,7 +176,9 @@ class Waits:
     ) -> tuple[TaskResult | Pending, float]:
         """Return the result of the work, or of the work that it refers to, and the seconds until the timeout."""
         round_ = 1
-        _, elapsed_s = await self._start(self._field(WAIT, round_, "run", name), Wait(child=work_id))
+        _, elapsed_s = await self._start(
+            self._field(WAIT, round_, "run", name), Wait(child=work_id, service=service.name)
+        )
         rest_s = timeout_s - elapsed_s
         while True:
             result = await service.peek(work_id)
@@ -188,7 +192,7 @@ class Waits:
                 return result, rest_s
             work_id = result.see
             round_ += 1
-            await self._start(self._field(WAIT, round_, "run", name), Wait(child=work_id))
+            await self._start(self._field(WAIT, round_, "run", name), Wait(child=work_id, service=service.name))
 
     def _field(self, prefix: str, round_: int, kind: WaitKind, name: str) -> str:
         return field_of(prefix, round_, kind, stored_name(name, self._fingerprint))

@@ -21,6 +21,7 @@ from fogactors.util.bridge import LoopCall
 from fogactors.util.durations import Duration
 from fogactors.util.hints import import_advice
 from fogactors.wire.calls import from_json
+from fogactors.wire.ids import FLOW
 lazy from fogactors.features.actors.define import Durable
 lazy from fogactors.features.actors.store import KeyPage
 lazy from fogactors.features.flows.define import Flow, read_generators
@@ -132,7 +133,7 @@ class BlockingService(Facade["Service"]):
                 raise
         return BlockingFlowHandle(self._run_on_client, submission.handle(self._service.internals))
 
-    @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
+    @step_decoder(lambda self, stored, _: [_handle_of(self, work_id) for work_id in from_json(stored, list[str])])
     def submit_many[R](self, calls: Iterable[TaskCall[R] | Flow[R]]) -> list[BlockingHandle[R]]:
         """Submit several tasks or flows, and block until all of them are confirmed. See `Service.submit_many`.
 
@@ -326,3 +327,7 @@ class BlockingService(Facade["Service"]):
             advice = import_advice(function, "blocking.call({}, ...)")
             raise UsageError(f"call takes a remote function, not {function!r:.80}; {advice}")
         return self.run_in_loop(lambda _: function.call(*args, **kwargs))
+
+
+def _handle_of(service: BlockingService, work_id: str) -> BlockingHandle[Any]:
+    return service.flow(work_id) if work_id.endswith(FLOW) else service.handle(work_id)

@@ -13,7 +13,10 @@ MAX_IN_FLIGHT: Final = 200
 
 
 async def submit_all[W, R](
-    submit: Callable[[W], Awaitable[Handle[R]]], work: Iterable[W], earlier: Sequence[Handle[R]] = ()
+    submit: Callable[[W], Awaitable[Handle[R]]],
+    work: Iterable[W],
+    earlier: Sequence[Handle[R]] = (),
+    in_flight: int = MAX_IN_FLIGHT,
 ) -> list[Handle[R]]:
     """Submit each item, and return the handles in order, after the `earlier` ones. Raises `PartiallySubmitted`."""
     handles: dict[int, Handle[R]] = {}
@@ -28,7 +31,7 @@ async def submit_all[W, R](
                 if item is None:
                     return
                 number, each = item
-                if number + 1 < MAX_IN_FLIGHT:  # Add senders gradually, so that a small batch stays cheap.
+                if number + 1 < in_flight:  # Add senders gradually, so that a small batch stays cheap.
                     group.start_soon(submit_next)
                 handles[number] = await submit(each)
         except Exception as error:
@@ -39,7 +42,9 @@ async def submit_all[W, R](
 
     submitted = [*earlier, *(handles[number] for number in sorted(handles))]
     if errors:
-        raise PartiallySubmitted(
-            f"{len(submitted)} tasks were submitted before an error occurred: {errors[0]}", submitted
-        ) from errors[0]
+        text = f"{len(submitted)} tasks were submitted before an error occurred: {errors[0]}"
+        gaps = [len(earlier) + number for number in range(max(handles, default=0)) if number not in handles]
+        if gaps:
+            text += f"; the items at the indexes {gaps} were not submitted, although later ones were"
+        raise PartiallySubmitted(text, submitted) from errors[0]
     return submitted

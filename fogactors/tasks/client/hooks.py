@@ -48,7 +48,7 @@ class ResultHooks:
         """Return the `result_ttl` of a task if it is known, or raise an error if the task cannot be cancelled."""
 
     async def children(self, task_id: str) -> list[str]:
-        """Return the IDs of the tasks and flows that must be cancelled with a task."""
+        """Return the IDs of the unfinished tasks and flows that must be cancelled with a task."""
         return []
 
     async def recorded(self, result: TaskResult) -> None:

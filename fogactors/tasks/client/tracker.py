@@ -9,6 +9,7 @@ A cancellation is sent to all executors, because any of them may receive the tas
 executors that start during a store outage.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -158,21 +159,37 @@ class Tracker:
 
     async def cancel_without_reply(self, task_id: str) -> bool:
         """Cancel one of many tasks or flows, without asking where it is. Return false if it had already finished."""
+        is_cancelled = await self._cancel_alone(task_id)
+        if is_cancelled:
+            await self._cancel_children(task_id)
+        return is_cancelled
+
+    async def _cancel_alone(self, task_id: str) -> bool:
         record = await self._record(task_id, "", None)
         if record is None or record.state != "cancelled":
             return False
         if self._open_bus is not None:
             await self._open_bus()
         await broadcast(self._bus, "cancel", task_id=task_id, generation=record.generation)
-        await self._cancel_children(task_id)
         return True
 
     async def _cancel_children(self, task_id: str) -> None:
-        """Cancel the work of a cancelled task, which may stay queued or delayed long before a worker does so."""
-        for hooks in self._hooks:
-            for child in await hooks.children(task_id):
-                with suppress(TaskResultError):  # The flow was never stored.
-                    await self.cancel_without_reply(child)
+        """Cancel the unfinished work of a cancelled task, which may stay queued or delayed for a long time.
+
+        Errors are ignored, because the worker that settles the task also cancels its work.
+        """
+
+        async def cancel(child: str) -> None:
+            with suppress(StoreError, BusError, TaskResultError):
+                await self._cancel_alone(child)
+
+        family = [task_id]
+        with suppress(StoreError):
+            for parent in family:  # The loop also visits the children that it appends.
+                for hooks in self._hooks:
+                    children = [child for child in await hooks.children(parent) if child not in family]
+                    await asyncio.gather(*map(cancel, children))
+                    family += children
 
     async def _cancel_unrecorded(self, task_id: str, wait_s: float) -> str:
         """Notify the executors of a cancellation that could not be stored, and describe the outcome."""

@@ -392,6 +392,19 @@ async def test_work_is_cancelled_while_its_task_waits_for_a_retry():
             await service.handle(step.child).result(timeout=5)
 
 
+async def test_task_that_waits_for_itself_can_be_cancelled():
+    service = Service("shop")
+
+    @service.task(unique="args")
+    async def cycle(ctx: Context = Context()) -> None:
+        await ctx.run("itself", cycle.call())
+
+    async with service.testing():
+        handle = await cycle.submit()
+        await waits_for(handle, "itself")
+        assert (await handle.cancel()).state == "cancelled"
+
+
 async def test_task_whose_steps_are_lost_becomes_a_replayable_dead_letter():
     shop = Shop()
     async with shop.testing() as fog:

@@ -20,9 +20,13 @@ local function has_room(task)
   return state.waiting * size < spare and limit.bytes < (can_start and 8 or 2) * spare
 end
 
--- Returns the least time in seconds that the waiting tasks of a key are expected to need for their starts.
-local function drain_s(key)
+-- Returns the least time in seconds that the tasks ahead of a new one are expected to need for their starts.
+local function drain_s(task)
+  local key = task.key
   local state, limit = load_key(key)
+  for queue in pairs(state.queues) do
+    if (head_of(key, queue, call) or task).level > task.level then return 0 end -- The task would overtake them.
+  end
   local each_s = 0
   for _, quota in ipairs(quotas_of(key)) do
     each_s = math.max(each_s, quota.interval, quota.at_once > 0 and (limit.run_s or 0) / quota.at_once or 0)
@@ -65,7 +69,7 @@ local function add(task, body)
   task.size = #body + TASK_BYTES
   if not has_room(task) then
     limit.overflows_until = now + MAX_OVERFLOW_DELAY_S
-    overflows[#overflows + 1] = {task.id, drain_s(task.key)}
+    overflows[#overflows + 1] = {task.id, drain_s(task)}
     return 0
   end
 
