@@ -12,10 +12,8 @@ from msgspec import Raw, Struct
 
 from fogactors.errors import TaskDefinitionError, UsageError
 from fogactors.features.actors.turn import current_turn
-from fogactors.features.messaging.rpc_reply import decode_reply
 from fogactors.parts import required
 from fogactors.service.connection import ServiceConnection
-from fogactors.tasks.client.bulk import MAX_IN_FLIGHT, submit_all
 from fogactors.tasks.define.devices import needs_label
 from fogactors.tasks.define.handle import Handle
 from fogactors.tasks.define.registry import Registry
@@ -35,6 +33,7 @@ lazy from fogactors.features.flows.returned import outline
 lazy from fogactors.features.flows.submit import FlowSubmission
 lazy from fogactors.features.messaging.event import Event, create_event, event_of
 lazy from fogactors.features.messaging.events import checked_prefetch
+lazy from fogactors.features.messaging.rpc_reply import decode_reply
 lazy from fogactors.runtime.config.settings import Settings, load
 lazy from fogactors.runtime.discovery import find_program_config
 lazy from fogactors.service.actors import ServiceActors
@@ -47,6 +46,7 @@ lazy from fogactors.service.eligibility import Eligibility
 lazy from fogactors.service.link import open_link
 lazy from fogactors.service.rpc import RemoteFunction
 lazy from fogactors.service.service import Service
+lazy from fogactors.tasks.client.bulk import MAX_IN_FLIGHT, submit_all
 lazy from fogactors.tasks.define.stream import StreamPage
 lazy from fogactors.tasks.define.task import RelayTarget
 lazy from fogactors.tasks.run.devices import Devices

@@ -36,7 +36,6 @@ from msgspec.structs import replace
 
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.service.internals import ServiceInternals, ServiceSubscription
-from fogactors.tasks.client import collect
 from fogactors.tasks.define.context import step_decoder
 from fogactors.tasks.define.decorator import TaskDecorator
 from fogactors.tasks.define.handle import Handle
@@ -66,6 +65,7 @@ lazy from fogactors.service.link import settings_of
 lazy from fogactors.service.nodes import Node
 lazy from fogactors.service.rpc import RemoteFunction
 lazy from fogactors.service.schedules import Schedules
+lazy from fogactors.tasks.client import collect
 lazy from fogactors.tasks.define.retry import RetryPolicy
 lazy from fogactors.wire.sites import UplinkStatus
 lazy from fogactors.wire.values import codec_for

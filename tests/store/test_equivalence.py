@@ -28,7 +28,7 @@ from fogactors.features.actors.store import ActorStore, Batch, BatchItem, HostSt
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex, DeadLetterUsage
 from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.features.flows.store import FlowStore, take_follow_up
-from fogactors.features.limits.backlogs import count_waiting, limit_backlogs
+from fogactors.features.limits.backlogs import count_waiting, has_overdue_tasks, limit_backlogs
 from fogactors.features.limits.overrides import OverrideStore
 from fogactors.features.limits.store import CLAIMS, DISMISSED, READY, Entry, Release, Request, Rule
 from fogactors.features.limits.unique_store import UniqueStore
@@ -318,6 +318,8 @@ FEATURES = [
         call("steps.get", task, name),
         call("steps.load", task),
         call("steps.outline", task),
+        call("steps.children", task),
+        call("holds.hold", task, st.lists(task, min_size=1, max_size=2), one(PENDING_TTL_S)),
         call("steps.signal", task, name, one("1", "2")),
         call("steps.expire", task, seconds | one(0)),
         call("steps.renew", task, seconds | one(PENDING_TTL_S)),
@@ -463,6 +465,7 @@ FEATURES = [
         call("limits.requeue", permit, may_have_run=st.booleans()),
         call("limits.finish", permit),
         call("backlogs"),
+        call("has_overdue_tasks", seconds),
         call("count_waiting", one(["q"], ["other"])),
     ],
     [
@@ -536,6 +539,7 @@ def add_features(store: Store) -> None:
     store.dlq = DeadLetterIndex(store)
     store.actors = ActorStore(store)
     store.actor_inspection = ActorInspection(store)
+    store.has_overdue_tasks = partial(has_overdue_tasks, store)
     store.count_waiting = partial(count_waiting, store)
     store.backlogs, store.copy_actor = partial(limit_backlogs, store), partial(copy_actor, store.transport)
     store.writer = store.heartbeat_writer()

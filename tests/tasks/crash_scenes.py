@@ -25,6 +25,7 @@ from fogactors.tasks.define.task import TaskDef
 from fogactors.testing import run_virtual
 from fogactors.util.timings import Timings
 from fogactors.wire import encode
+from fogactors.wire.codec import amend
 from fogactors.wire.messages import Control, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, command_exchange
 from tests.tasks import crash_tasks as tasks
@@ -76,7 +77,8 @@ class Scene:
         if self.task is None and "name" not in self.fields:
             return f"garbage {id_}".encode()
         args = msgspec.Raw(msgspec.json.encode({"name": id_} | self.args))
-        return encode(TaskMessage(id=id_, args=args, max_attempts=self.most // self.generations, **fields))
+        body = encode(TaskMessage(id=id_, args=args, **fields))
+        return amend(body, {"max_attempts": self.most // self.generations})  # `encode` would omit the default of 1.
 
 
 # -- operator actions

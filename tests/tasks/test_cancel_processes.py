@@ -142,7 +142,7 @@ class TestOnOneExecutor:
         async with ticking(fog) as it:
             handle = await it.submit(kind)
             await eventually(lambda: it.ticks > 0, "it runs")
-            found = await handle.status()
+            found = await reported(handle.status)
             assert (found.state, found.attempts, found.name) == ("running", 1, f"{MODULE}.{kind}")
             await cancelled(handle, "running", THREAD if kind == "in_thread" else "")
             match kind:

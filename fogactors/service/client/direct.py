@@ -23,7 +23,6 @@ from fogactors.errors import (
     StoreFull,
 )
 from fogactors.features import messaging
-from fogactors.features.actors.files import message_holder, reply_holder
 from fogactors.features.messaging.groups import OwnGroups
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.parts import hooks
@@ -32,7 +31,6 @@ from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
 from fogactors.payloads.values import pinned
 from fogactors.service.client.base import Client
-from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.deadletter import from_input, publish_dead_letter
@@ -42,6 +40,7 @@ from fogactors.tasks.slot import waiting
 from fogactors.wire.codec import encode
 from fogactors.wire.sites import UplinkStatus
 from fogactors.wire.topology import DLX
+lazy from fogactors.features.actors.files import message_holder, reply_holder
 lazy from fogactors.features.actors.sender import Sender
 lazy from fogactors.features.actors.store import ActorStore, KeyPage
 lazy from fogactors.features.actors.turn import ActorSnapshot
@@ -56,6 +55,7 @@ lazy from fogactors.features.schedules.manage import ScheduleClient
 lazy from fogactors.features.steps.signals import send_signal
 lazy from fogactors.features.streams.reader import StreamReader
 lazy from fogactors.runtime.config.settings import Settings
+lazy from fogactors.service.nodes import Node, live_nodes
 lazy from fogactors.tasks.define.stream import StreamPage
 lazy from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 

@@ -31,7 +31,6 @@ from fogactors.payloads.references import has_references, may_need_payloads
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import duplicate_result
-from fogactors.tasks.client.bulk import submit_all
 from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
@@ -58,6 +57,7 @@ from fogactors.wire.ids import TaskIds, is_custom
 from fogactors.wire.messages import Priority, TaskMessage
 from fogactors.wire.notes import without_notes
 from fogactors.wire.topology import DLX, RETRY_STEPS_S, retry_exchange
+lazy from fogactors.tasks.client.bulk import submit_all
 
 CLOSE_S: Final = 3.0
 """The timeout in seconds for closing the reply queues."""
