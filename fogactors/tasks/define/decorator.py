@@ -31,7 +31,6 @@ from typing import (
 from fogactors.errors import (
     TaskDefinitionError,
 )
-from fogactors.tasks.define.batch import Batching, BatchTaskDef, ItemFunction
 from fogactors.tasks.define.devices import parse_needs
 from fogactors.tasks.define.limit import Limit, SharedLimit
 from fogactors.tasks.define.options import CommonOptions, TaskOptions, check_option_names, is_number, with_options
@@ -40,6 +39,7 @@ from fogactors.tasks.define.retry import MAX_DELAY_S
 from fogactors.tasks.define.task import AsyncTaskDef, Mode, SubmitsTasks, SyncTaskDef, TaskDef
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.signatures import Function
+lazy from fogactors.tasks.define.batch import Batching, BatchTaskDef, ItemFunction
 
 _NAME: Final = re.compile(r"\S+")
 # The maximum length of a task name, in bytes. The name is part of the routing key `results.failed.<task>`, and AMQP

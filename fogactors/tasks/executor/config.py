@@ -13,11 +13,11 @@ from fogactors.tasks.define.limit import LEASE_S
 from fogactors.tasks.define.routes import TaskRoutes
 from fogactors.tasks.define.tiers import Tier, Tiers
 from fogactors.tasks.define.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S
+from fogactors.tasks.run.devices import Devices
 from fogactors.util.clock import utc_now
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 lazy from fogactors.tasks.run.capacity import Capacity
-lazy from fogactors.tasks.run.devices import Devices
 
 DRAIN_MARGIN_S: Final = 8.0
 """The time allowed after `drain_s` for stopping and requeuing unfinished tasks and closing channels, in seconds."""
@@ -36,7 +36,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     """The worker's CPU and memory. Defaults to the size of `tier`."""
     labels: tuple[str, ...] = ()
     """The worker's labels. The name of its node is always a label too."""
-    devices: Devices = field(default_factory=lambda: Devices())
+    devices: Devices = field(default_factory=Devices)
     is_dedicated: bool = False
     """Whether the worker takes only the tasks that have one of its labels."""
     runs_everything: bool = False
