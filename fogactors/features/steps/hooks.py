@@ -160,6 +160,8 @@ class StepHooks(ExecutorHooks):
 
     async def start_wait(self, task_id: str, name: str, value: str) -> tuple[str, float]:
         clock = self._store.clock
+        if not clock.is_shared:  # A worker that started during an outage has only its own clock, which may be wrong.
+            await self._request(name, self._store.read_clock, has_run=False)
         now = self._executor.config.now()
         new = replace(json.decode(value, type=Wait), since=now, clock_offset=clock.offset)
         stored = await self.get(task_id, name) or await self.put(task_id, name, json.encode(new).decode())
