@@ -1,6 +1,7 @@
 """Tests for `sleep`, `wait_for`, `run` and signals, using the test kit."""
 
 import asyncio
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -22,7 +23,10 @@ from fogactors import (
 )
 from fogactors.features.deadletters.replay import replay_of
 from fogactors.features.limits.hooks import LimitHooks
+from fogactors.store import Store
+from fogactors.store.clock import Clock
 from fogactors.tasks.events import TaskSuspended
+from fogactors.testing.clock import SkewedClock
 from tests.support.errors import raises
 from tests.support.polling import eventually
 
@@ -403,6 +407,27 @@ async def test_task_that_waits_for_itself_can_be_cancelled():
         handle = await cycle.submit()
         await waits_for(handle, "itself")
         assert (await handle.cancel()).state == "cancelled"
+
+
+async def test_wait_does_not_start_on_an_unsynchronized_clock(monkeypatch):
+    service, skews, skew = Service("shop"), [timedelta(days=1)], ContextVar("skew", default=())
+    now = SkewedClock.now
+    monkeypatch.setattr(SkewedClock, "now", lambda clock: now(clock) + sum(skew.get(), timedelta()))
+    monkeypatch.setattr(Clock, "is_shared", property(lambda _: not skew.get()))
+
+    async def read_clock(_):
+        skew.set(())
+
+    monkeypatch.setattr(Store, "read_clock", read_clock)
+
+    @service.task
+    async def rest(ctx: Context = Context()) -> None:
+        if skews:  # Only the first run has the wrong time, until it reads the store's clock.
+            skew.set((skews.pop(),))
+        await ctx.sleep("rest", 1)
+
+    async with service.testing(skip_delays=False):
+        await (await rest.submit()).result(timeout=60)
 
 
 async def test_task_whose_steps_are_lost_becomes_a_replayable_dead_letter():
