@@ -880,6 +880,10 @@ class ResumedFlow(Flow):
             await asyncio.sleep(until - self.now + 0.1)
             await retry(self.resume)
             await self.wait()
+            # The result does not wait for the handlers. Each failure to publish them costs one lease.
+            deadline = self.now + 120
+            while not self.runs("clean up succeeded") and self.now < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(1)
 
     async def resume(self) -> None:
         try:

@@ -81,6 +81,7 @@ RECYCLE_AFTER: Final = CRASH_LIMIT // 2
 """The number of unacknowledged deliveries after which an event is replaced by a copy, if it has not caused a crash.
 
 The broker cannot distinguish a crash from a lost connection. A process can do so if it receives the same event again.
+With many processes, that may happen too late, so a process that has lost a connection also replaces the event.
 """
 MAX_SURVIVED: Final = 100
 """The number of redeliveries after which an event is no longer replaced, because it may be causing disconnects."""
@@ -106,6 +107,7 @@ class Subscriber(ConcurrentConsumer):
         self._slots = anyio.Semaphore(spec.concurrency)
         self._isolation = anyio.Lock()
         self._has_dead_lettered = False
+        self._has_reconnected = False
         self._has_received = False
         self._next_mismatch_report = -math.inf
         self._in_progress: dict[str, anyio.Event] = {}
@@ -124,6 +126,7 @@ class Subscriber(ConcurrentConsumer):
             name = f"{LIVE_PREFIX}{random_hex(8)}"
             limit = self._event_bus.max_length
             self._queue = await self.bus.open_exclusive(name, self._bindings, max_length=limit)
+        self._has_reconnected = spec.count_start() > 0
         await self.consume(self._queue, self.put, spec.prefetch)
 
     async def on_message(self, message: Delivery) -> None:
@@ -170,7 +173,8 @@ class Subscriber(ConcurrentConsumer):
         failed = delivery.delivery_count or 0
         survived = self._spec.count_survived(delivery) if failed else 0
         try:
-            if failed >= RECYCLE_AFTER and 0 < survived < MAX_SURVIVED:
+            may_be_innocent = survived > 0 or self._has_reconnected
+            if failed >= RECYCLE_AFTER and may_be_innocent and survived < MAX_SURVIVED:
                 await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
                 return
             if not await self._wait_until_due(delivery):

@@ -93,6 +93,7 @@ class Subscription:
         self._data = self.function.data_decoder(Event, self.data_type)
         self._data.validate()
         self._redelivered: OrderedDict[int, int] = OrderedDict()
+        self._starts = 0
 
     def __repr__(self) -> str:
         return f"Subscription(pattern={self.pattern!r}, group={self.group!r})"
@@ -104,6 +105,11 @@ class Subscription:
             forget: Whether to delete the group's queue and the events in it.
         """
         await self.bus.unsubscribe(self, forget=forget)
+
+    def count_start(self) -> int:
+        """Record that a subscriber has started, and return how many this process has started before it."""
+        self._starts += 1
+        return self._starts - 1
 
     def count_survived(self, delivery: Delivery) -> int:
         """Record a redelivery, and return how many earlier redeliveries of that message this process has survived."""
