@@ -275,7 +275,9 @@ class Nemesis:
             server = self._rng.choice((*SERVERS, None))
             self._log(f"kill {process}{f', and discard its requests to the {server}' if server else ''}")
             if server:
-                self._system.network.link(process.node, server).cut()
+                link = self._system.network.link(process.node, server)
+                self._disturb("cut {links}", [link], 0)  # This also affects the node's other processes.
+                link.cut()
             process.kill()
 
     async def _terminate(self, role: Role) -> None:
