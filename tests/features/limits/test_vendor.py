@@ -2,9 +2,10 @@
 
 # ruff: noqa: T201 - measurements
 
-import asyncio
+import threading
 import time
 from collections import Counter
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
@@ -33,14 +34,14 @@ def call(tenant: str, port: int) -> None:
 """
 
 
-class Api:
+class Api(HTTPServer):
     """A token bucket that allows `RATE` requests per second, and `BURST` at once."""
 
     def __init__(self):
+        super().__init__(("127.0.0.1", 0), Handler)
         self.requests, self.rejected, self._tokens = [], 0, BURST
 
-    async def serve(self, reader, writer):
-        tenant = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode().removeprefix("/")
+    def allows(self, tenant):
         now = time.monotonic()
         if self.requests:
             self._tokens = min(BURST, self._tokens + (now - self.requests[-1][0]) * RATE)
@@ -48,20 +49,34 @@ class Api:
         is_allowed = self._tokens >= 1
         self._tokens -= is_allowed
         self.rejected += not is_allowed
-        writer.write(b"HTTP/1.0 200 OK\r\n\r\n" if is_allowed else b"HTTP/1.0 429 Too Many Requests\r\n\r\n")
-        writer.close()
+        return is_allowed
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response_only(200 if self.server.allows(self.path.removeprefix("/")) else 429)
+        self.end_headers()
+
+
+@pytest.fixture
+def api():
+    """Serve the API in a thread. In the test's event loop, the submissions would delay its timestamps."""
+    with Api() as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield server
+        server.shutdown()
 
 
 @pytest.mark.timeout(300)
-async def test_tenants_share_a_quota_by_weight_while_a_worker_is_killed(fog: Fog):
-    api, app = Api(), Application(fog, TASKS)
+async def test_tenants_share_a_quota_by_weight_while_a_worker_is_killed(fog: Fog, api: Api):
+    app = Application(fog, TASKS)
     code = app.load()
     workers = [fog.start("worker", f"{app.module}:service") for _ in range(2)]
     for worker in workers:
         await worker.line(" is up ")
 
-    async with await asyncio.start_server(api.serve, "127.0.0.1") as server, code.service as service:
-        port = server.sockets[0].getsockname()[1]
+    async with code.service as service:
+        port = api.server_port
         for tenant, weight in WEIGHTS.items():
             await service.limits.set(code.call, key=tenant, weight=weight)
         await service.submit_many(code.call.call(name, port) for name, count in BACKLOGS.items() for _ in range(count))
