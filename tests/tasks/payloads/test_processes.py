@@ -134,7 +134,8 @@ async def test_blocking_client_reports_progress(app):
     await app.node()
     reports = []
     assert (await asyncio.to_thread(run)).size == 2 * MIB
-    assert [each.direction for each in reports if each.done == each.size] == ["upload", "download"]
+    transfers = ["upload"] if app.fog.services.is_up else ["upload", "download"]  # On its machine, `up` links the file.
+    assert [each.direction for each in reports if each.done == each.size] == transfers
 
 
 @pytest.mark.slow
