@@ -43,7 +43,7 @@ class Timings(Struct, frozen=True, kw_only=True):
     result_poll_s: float = 1.0
     """Interval in seconds at which a submitter polls for awaited results, in case notifications were lost."""
     status_s: float = 0.2
-    """Interval at which an executor stores the statuses of its tasks. A new task appears within 1.25 intervals."""
+    """Interval at which an executor stores the statuses of its tasks. A running task appears within 1.25 intervals."""
     status_ttl_s: float = 10.0
     """Time in seconds until the stored status of an unfinished task expires, unless its worker renews the status."""
     claim_wait_s: float = 1.0

@@ -172,6 +172,7 @@ class Inspector:
         Args:
             known: The statuses that were returned previously.
             min_age_s: The minimum time since a task was delivered. Newer tasks are omitted unless they are in `known`.
+                A running task needs only a quarter of that time, so that it appears sooner.
             review_suspended: Whether to update the known statuses of suspended tasks, instead of reusing them.
         """
         now = self._clock()
@@ -180,7 +181,7 @@ class Inspector:
         for held in self._all_tasks():
             task_id = held.task.id
             previous = known.get(task_id)
-            if previous is None and now - held.since < min_age_s:
+            if previous is None and now - held.since < (min_age_s / 4 if _is_running(held) else min_age_s):
                 continue
             if previous is not None and held.stage == "suspended" and not review_suspended:
                 running.setdefault(task_id, previous)

@@ -79,8 +79,7 @@ class StatusWriter:
         is_review_due = now >= self._review_at
         if is_review_due:
             self._review_at = now + self._timings.executor_tick_s
-        min_age_s = self._timings.status_s / 4
-        return self._inspector.statuses(self._known, min_age_s, review_suspended=is_review_due)
+        return self._inspector.statuses(self._known, self._timings.status_s, review_suspended=is_review_due)
 
     async def _write(self, statuses: Mapping[str, HeldTaskStatus]) -> None:
         now = loop_time()
