@@ -4,6 +4,7 @@
 --- @include limits/_suspension
 --- @import fogactors.features.limits.store: BACKUPS, BODIES, MAX_OVERFLOW_DELAY_S, SHARE, TASKS, TASK_BYTES
 --- @import fogactors.features.limits.store: CLOCK_ERROR_S, TOGETHER_S, USAGE
+--- @import fogactors.store.results: RESULT_PREFIX
 
 local spare_bytes
 local latest_position = math.floor((now + CLOCK_ERROR_S) * 1e6) -- A later time comes from a wrong clock.
@@ -82,6 +83,8 @@ local function add(task, body)
   state.label = task.label
   task.label = nil
   task.rule = nil
+  -- A delayed request may arrive after another copy has finished. A worker checks a redelivery for a result.
+  if redis.call('PTTL', RESULT_PREFIX .. task.id) ~= -2 then task.is_redelivered = true end
   task.expires = task.expires_s and now + task.expires_s
   place(task)
   call('HSET', BODIES, task.id, body)
