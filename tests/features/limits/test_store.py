@@ -84,7 +84,7 @@ async def test_key_whose_only_task_is_returned_keeps_its_turn(first, second):
     assert await first.claim(1) == ["a0"]
 
 
-async def test_task_that_is_added_after_its_result_is_checked_like_a_redelivery(first, harness):
+async def test_finished_task_is_added_as_a_redelivery(first, harness):
     harness.execute("SET", "fog:result:late", "{}")
     await first.claim(2, entries=[entry(name, UNLIMITED) for name in ("late", "new")])
     assert [first.grants[name].entry.is_redelivered for name in ("late", "new")] == [True, False]
