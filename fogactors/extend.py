@@ -8,7 +8,7 @@ from typing import Any
 
 lazy from fogactors.core.scopes import background
 lazy from fogactors.features.messaging.event import check_event_type
-lazy from fogactors.payloads.references import iter_untrusted
+lazy from fogactors.payloads.references import has_attachments, iter_untrusted
 lazy from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 lazy from fogactors.service.outbox.publisher import OutboxPublisher
 lazy from fogactors.service.outbox.table import TABLE_NAME, LeasedRow, Queries, RowLease, RunQueries
@@ -62,6 +62,6 @@ def from_untrusted_json(data: bytes, annotation: Any) -> Any:
         ValueError: The data is not valid JSON, does not match the type, or imitates a reference to a file.
     """
     may_have_reference = b"$payload:" in data or b"\\u" in data
-    if may_have_reference and any(iter_untrusted(data)):
+    if may_have_reference and (any(iter_untrusted(data)) or has_attachments(data)):
         raise ValueError("a string imitates a payload reference")
     return codec_for(annotation).decode(data, allows_subset=True)

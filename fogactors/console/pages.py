@@ -16,7 +16,7 @@ from fogactors.console.charts import charts_of
 from fogactors.console.monitor import DeadLetterFilter, Monitor
 from fogactors.console.task_stream import StreamFilter, read_stream
 from fogactors.console.timeline import Axis, Lane, group_bars_of, lane_of
-from fogactors.errors import BusError, ConfigError, StoreError, WireError
+from fogactors.errors import BusError, ConfigError, DeadLetterMissing, StoreError, WireError
 from fogactors.features.actors.store import is_outbox
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.features.deadletters.stream import displayed_error
@@ -30,7 +30,7 @@ from fogactors.ops.dlq_edit import task_of
 from fogactors.ops.problems import Area
 from fogactors.ops.queues import backlogs, unfolded
 from fogactors.ops.trees import trees_by_process
-from fogactors.payloads.references import Reference, find_references
+from fogactors.payloads.references import MAX_INLINE_BYTES, Reference, find_inline_files, find_references, parse_inline
 from fogactors.runtime.observe.trees import flatten
 from fogactors.store.breaker import within
 from fogactors.store.results import holder_of
@@ -39,6 +39,7 @@ from fogactors.wire.binary import with_sizes
 from fogactors.wire.exceptions import brief
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import ControlReply, Reason, TaskResult
+from fogactors.wire.notes import without_contents
 from fogactors.wire.secrets import Secrets
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
 lazy from fogactors.features.flows.model import FlowState, StepStatus
@@ -207,12 +208,27 @@ async def task(monitor: Monitor, query: Query) -> Values:
 def downloads_of(task: Row | None) -> list[Reference]:
     """Return the files and binary values of a task that `[console] hide` has left visible.
 
-    A large JSON value is not offered, because it may contain hidden keys.
+    A large JSON value is not offered, because it may contain hidden keys. An inline file is in the task's message,
+    which the console can read only from a dead letter.
     """
     if task is None:
         return []
-    text = f"{task['args']} {task['value']}"
-    return [reference for reference in find_references(text.encode(errors="replace")) if reference.kind != "json"]
+    arguments, results = (find_references(f"{task[key]}".encode(errors="replace")) for key in ("args", "value"))
+    if task["state"] not in FAILURES:
+        arguments = [it for it in arguments if it.kind != "file" or it.size > MAX_INLINE_BYTES]
+    return [reference for reference in dict.fromkeys(arguments + results) if reference.kind != "json"]
+
+
+async def inline_content(monitor: Monitor, task_id: str, reference: Reference) -> bytes | None:
+    """Return the content of a file, if it is inline in the task's dead letter."""
+    operator = Operator(monitor.bus, monitor.store)
+    with suppress(DeadLetterMissing):
+        dead_letter = await operator.read(await operator.get(task_id))
+        for file in find_inline_files(dead_letter.body):
+            inline = parse_inline(msgspec.json.decode(file))
+            if inline and inline[0] == reference:
+                return inline[1]
+    return None
 
 
 async def flow(monitor: Monitor, query: Query) -> Values:
@@ -391,7 +407,7 @@ async def letter(monitor: Monitor, query: Query) -> Values:
     values: Values = {"entry": entry, "letter": dead_letter, "error_info": error, "args": None, "body": None}
     try:
         task = task_of(dead_letter)
-        args = with_sizes(bytes(task.args), task.binary)
+        args = with_sizes(without_contents(bytes(task.args)), task.binary)
         key = "args" if len(args) <= BODY_BYTES else "body"
         shown = Secrets(task.name, task.args, using=monitor.redactor).json(args[:BODY_BYTES])
         values[key] = shown.decode(errors="replace")

@@ -43,6 +43,7 @@ from fogactors.ops.formats import backlog_text, count_of, devices_text, memory_t
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.overrides import override_text
 from fogactors.ops.problems import problems_with_areas
+from fogactors.payloads.references import MAX_INLINE_BYTES
 from fogactors.util.clock import loop_time
 from fogactors.util.text import printable
 from fogactors.util.units import local_zone, number, span
@@ -232,8 +233,11 @@ class ConsoleApp:
                 break
         else:
             raise HTTPException(404, "the history has no such task, or the task has no such file")
+        content = None
+        if reference.size <= MAX_INLINE_BYTES:
+            content = await pages.inline_content(self._monitor, query["id"], reference)
         try:
-            parts = await self._monitor.payloads.stream(reference)
+            parts = [content] if content is not None else await self._monitor.payloads.stream(reference)
         except PayloadLost:
             raise HTTPException(410, "the file has been deleted, because no task or result needs it anymore") from None
         disposition = f"attachment; filename*=UTF-8''{quote(reference.name or 'value.bin', safe='')}"

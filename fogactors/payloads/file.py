@@ -7,6 +7,7 @@ import tempfile
 import threading
 import weakref
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, Self
 
@@ -15,13 +16,16 @@ from msgspec import Raw
 from fogactors.errors import PayloadLost
 from fogactors.payloads.cache import Pin, content_id, converting_disk_errors, file_stamp, has_content, local_cache, seal
 from fogactors.payloads.private import ATTEMPTS, DirectoryFinder, PrivateDirectory
-from fogactors.payloads.references import Reference, safe_name
+from fogactors.payloads.references import MAX_INLINE_BYTES, Reference, parse_inline, safe_name
 
 CHANGED: Final = "was changed after its File was created; close or flush the file first, and then create the File"
 _MAX_ENTRY_FILES: Final = 16
 """The number of files in a cache entry from which its content is copied once, instead of recording further sources."""
 _BACKDATE_S: Final = 2
 """The seconds by which a private copy is backdated, so that even an immediate edit changes its stamp."""
+
+is_inlining: Final = ContextVar("fogactors inlining", default=False)
+"""Whether small files are encoded with their content, instead of as references to payloads."""
 
 
 class _Copy(NamedTuple):
@@ -34,7 +38,7 @@ class _Copy(NamedTuple):
 class File:
     """A file that is passed to or from a task, a step, an event handler, a remote function or a durable actor.
 
-    The file is streamed through the payload store, and is never loaded into memory as a whole::
+    A file larger than 4 KiB is streamed through the payload store, and is never loaded into memory as a whole::
 
         @shop.task
         def uppercase(text: File, ctx: Context = Context()) -> File:
@@ -69,6 +73,7 @@ class File:
 
     __slots__ = (
         "__weakref__",
+        "_content",
         "_copies",
         "_directories",
         "_links",
@@ -90,15 +95,20 @@ class File:
             raise OSError(f"{source} is not a regular file; to pass a directory, create an archive")
         self._watched = source
         self._stamp = file_stamp(source)
-        reference = Reference("file", content_id(source), info.st_size, safe_name(name or source.name))
-        self._set_up(reference, source)
+        content = None
+        if info.st_size <= MAX_INLINE_BYTES:
+            with source.open("rb") as stream:
+                content = stream.read(info.st_size)
+        self._set_up(_reference_to(source if content is None else content, name or source.name), source, content)
         self._stage(source)
 
-    def _set_up(self, reference: Reference, source: Path | None) -> None:
+    def _set_up(self, reference: Reference, source: Path | None, content: bytes | None) -> None:
         self.name = reference.name
         self._reference = reference
         self._source = source
-        self._pin = Pin(local_cache(), reference.id)  # The pin prevents eviction while this object exists.
+        self._content = content  # A small file is kept in memory, and enters the cache only to be uploaded.
+        if content is None:
+            self._pin = Pin(local_cache(), reference.id)  # The pin prevents eviction while this object exists.
         self._directories = DirectoryFinder()
         # Several attempts may use one object, for example if it is a global variable.
         self._copies: weakref.WeakKeyDictionary[PrivateDirectory, _Copy] = weakref.WeakKeyDictionary()
@@ -119,15 +129,17 @@ class File:
         Raises:
             StoreFull: The local cache cannot be written to.
         """
-        reference = Reference("file", content_id(data), len(data), safe_name(name))
+        reference = _reference_to(data, name)
+        if reference.size <= MAX_INLINE_BYTES:
+            return cls._of(reference, bytes(data))
         self = cls._of(reference)
         local_cache().store(reference, data)
         return self
 
     @classmethod
-    def _of(cls, reference: Reference) -> Self:
+    def _of(cls, reference: Reference, content: bytes | None = None) -> Self:
         self = cls.__new__(cls)
-        self._set_up(reference, None)
+        self._set_up(reference, None, content)
         return self
 
     def __repr__(self) -> str:
@@ -161,8 +173,7 @@ class File:
             directory = self._directories.require()
             if directory not in self._copies:
                 path = directory.new_input(safe_name(self.name))
-                with local_cache().replacing_atomically(path) as draft:
-                    local_cache().copy(self._original(), draft)
+                self._write_copy(path)
                 modified = path.stat().st_mtime - _BACKDATE_S
                 os.utime(path, (modified, modified))
                 self._copies[directory] = _Copy(path, file_stamp(path))
@@ -175,7 +186,7 @@ class File:
         The path is a private link to data that other tasks share, so you must not write to the file. It has no write
         permission, but that does not stop a process that runs as root.
         """
-        if self._source is not None or self._existing_copy():
+        if self._source is not None or self._content is not None or self._existing_copy():
             return self.path
         with self._lock, suppress(OSError):
             directory = self._directories.require()
@@ -196,7 +207,15 @@ class File:
         Returns:
             A binary stream, which the caller must close.
         """
-        return self._current().open("rb")
+        content = self._current()
+        if isinstance(content, Path):
+            return content.open("rb")
+        # Unlike `BytesIO`, an anonymous file has a descriptor, which subprocesses and some libraries need.
+        root = local_cache().root
+        with converting_disk_errors(root), tempfile.TemporaryFile(dir=root) as anonymous:
+            anonymous.write(content)
+            anonymous.seek(0)
+            return os.fdopen(os.dup(anonymous.fileno()), "rb")
 
     def save(self, destination: str | os.PathLike[str]) -> Path:
         """Copy the file, replacing any existing file atomically. In async code, save a large file in a thread.
@@ -215,9 +234,22 @@ class File:
         if target.is_dir() or os.fspath(destination).endswith(("/", os.sep)):
             target /= safe_name(self.name)
         target.parent.mkdir(parents=True, exist_ok=True)
+        content = self._current()
         with local_cache().replacing_atomically(target) as draft:
-            shutil.copyfile(self._current(), draft)
+            if isinstance(content, Path):
+                shutil.copyfile(content, draft)
+            else:
+                draft.write_bytes(content)
         return target
+
+    def _write_copy(self, path: Path) -> None:
+        cache = local_cache()
+        if self._content is None:
+            with cache.replacing_atomically(path) as draft:
+                cache.copy(self._original(), draft)
+        else:
+            with converting_disk_errors(cache.root):
+                path.write_bytes(self._content)
 
     def _original(self) -> Path:
         """Return a file that has the original content. Other tasks may share it."""
@@ -238,10 +270,13 @@ class File:
             return None
         return copy
 
-    def _current(self) -> Path:
-        """Return a file that has the content, including the caller's edits."""
-        copy = self._existing_copy()
-        return copy.path if copy else self._original()
+    def _current(self) -> Path | bytes:
+        """Return the content, including the caller's edits, or a file that has it."""
+        if copy := self._existing_copy():
+            return copy.path
+        if self._content is None or (self._source is not None and self._source.exists()):
+            return self._original()
+        return self._content
 
     def _stage(self, source: Path) -> None:
         """Record the file's location in the cache, so that any process on this machine can upload it."""
@@ -253,6 +288,8 @@ class File:
                 os.link(source.resolve(), link)
                 weakref.finalize(self, link.unlink, missing_ok=True)
                 self._watched = link
+        if self._content is not None:
+            return
         reuse_snapshot(self._reference)
         with converting_disk_errors(cache.root), cache.editing(self._reference.id) as entry:
             if cache.has_intact(self._reference):
@@ -297,13 +334,24 @@ class File:
         copy = self._existing_copy()
         if copy and not has_content(copy.path, reference, copy.stamp):
             return File(copy.path, self.name)._to_wire()
+        renamed = Reference("file", reference.id, reference.size, safe_name(self.name))
+        if self._content is not None and is_inlining.get():
+            return Raw(renamed.encode_inline(self._content))
         with local_cache().staging(reference):
-            return Raw(Reference("file", reference.id, reference.size, safe_name(self.name)).encode())
+            if self._content is not None:
+                self._pin = Pin(local_cache(), reference.id)
+                local_cache().store(reference, self._content)
+            return Raw(renamed.encode())
 
     @classmethod
     def _from_wire(cls, value: object) -> Self:
         if isinstance(value, cls):
             return value
+        if isinstance(value, str) and (inline := parse_inline(value)):
+            reference, content = inline
+            if reference != _reference_to(content, reference.name):
+                raise ValueError(f"the content of file {reference.name} is corrupt")
+            return cls._of(reference, content)
         reference = Reference.parse(value) if isinstance(value, str) else None
         if reference is None or reference.kind != "file":
             raise ValueError("Expected `File`; use File(path), File.from_bytes(data, name) or the --file option")
@@ -312,6 +360,11 @@ class File:
     @classmethod
     def __get_pydantic_core_schema__(cls, *_: object) -> dict[str, Any]:
         return {"type": "function-plain", "function": {"type": "no-info", "function": cls._from_wire}}
+
+
+def _reference_to(content: bytes | Path, name: str) -> Reference:
+    size = content.stat().st_size if isinstance(content, Path) else len(content)
+    return Reference("file", content_id(content), size, safe_name(name))
 
 
 def locate(reference: Reference) -> tuple[Path, bytes]:

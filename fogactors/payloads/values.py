@@ -14,8 +14,16 @@ from typing import Any, Final, Union, cast, get_args, get_origin
 from msgspec import Raw, json
 
 from fogactors.payloads.cache import Pin, local_cache
-from fogactors.payloads.file import File
-from fogactors.payloads.references import Reference, find_references, has_references, substitute
+from fogactors.payloads.file import File, is_inlining
+from fogactors.payloads.references import (
+    Reference,
+    find_inline_files,
+    find_references,
+    has_attachments,
+    has_references,
+    substitute,
+    substitute_inline,
+)
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array
 from fogactors.wire.binary import join_json, split_json
 from fogactors.wire.calls import from_json, to_json
@@ -131,8 +139,9 @@ def _inflated_size(raw: bytes) -> float:
 def encode_arguments(
     codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, Any], *, sorts_sets: bool = False
 ) -> Raw:
-    """Encode a call's arguments, as `Arguments.encode` does."""
-    raw = codec.encode(args, kwargs, sorts_sets=sorts_sets, encode=_encode_argument)
+    """Encode a task's arguments, as `Arguments.encode` does. Small files are inline."""
+    with is_inlining.set(True):
+        raw = codec.encode(args, kwargs, sorts_sets=sorts_sets, encode=_encode_argument)
     if len(raw) <= LARGE_BYTES and not has_references(raw):
         return raw
     return shrink_and_pin(raw)
@@ -142,6 +151,13 @@ def _encode_argument(codec: Codec, name: str, value: Any) -> bytes:
     if _is_large(value, codec.annotation):
         return _detach_binary(value)
     return codec.encode(name, value)
+
+
+def detach_files(raw: Raw) -> Raw:
+    """Replace inline files with references, for a message that waits in the store's memory. Raises `StoreFull`."""
+    if not has_attachments(raw):
+        return raw
+    return pinned(substitute_inline(raw, lambda inline: to_json(from_json(inline, File))))
 
 
 def shrink_and_pin(raw: Raw) -> Raw:
@@ -158,7 +174,7 @@ def pinned(raw: Raw | bytes) -> Raw:
 
 def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Decode a call's arguments, as `Arguments.decode` does. Their payloads must have been fetched."""
-    if not has_references(raw):
+    if not has_attachments(raw):
         return codec.decode(raw)
     if bytes(raw).startswith(b'"'):  # All the arguments are in one payload.
         raw = inflate(raw)
@@ -184,14 +200,14 @@ def decode_value(raw: Raw | bytes, kind: Any, *, allows_subset: bool = True) -> 
 
 
 def _decode(codec: Codec, raw: Raw | bytes, *, allows_subset: bool = False) -> Any:
-    if has_references(raw):
+    if has_attachments(raw):
         value = _attach_binary(bytes(raw), codec.annotation)
         if value is not None:
             return value
         raw = inflate(raw)
-        if codec.annotation is Any and has_references(raw):
-            references = {json.decode(reference.encode()) for reference in find_references(raw)}
-            return _with_files(codec.decode(raw), references)
+        if codec.annotation is Any and has_attachments(raw):
+            files = [reference.encode() for reference in find_references(raw)] + find_inline_files(raw)
+            return _with_files(codec.decode(raw), set(map(json.decode, files)))
     return codec.decode(raw, allows_subset=allows_subset)
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, Unpack
 from fogactors.errors import ScheduleError, StoreError, TaskError, WireError
 from fogactors.features.schedules.store import Definition, ScheduledTask, Timing, service_of
 from fogactors.features.schedules.timing import TimingOptions, create_timing
-from fogactors.payloads.references import has_references
+from fogactors.payloads.references import has_attachments
 from fogactors.tasks.define.task import TaskCall, TaskDef
 from fogactors.tasks.define.unawaited import must_await
 from fogactors.util.durations import to_seconds
@@ -213,7 +213,7 @@ class Schedules:
             )
         if any((settings.delay_s, settings.not_before, settings.id, settings.idempotency_key)):
             raise ScheduleError("a scheduled task cannot set delay_s, not_before, id or idempotency_key; remove it")
-        if has_references(call.args):
+        if has_attachments(call.args):
             raise ScheduleError("a schedule cannot have a file or a large value as an argument; pass an ID instead")
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(

@@ -29,6 +29,7 @@ from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.exceptions import displayed
 from fogactors.wire.ids import node_of
 from fogactors.wire.messages import UTC, Count, ErrorInfo, TaskMessage, TaskResult, TaskState, Text
+from fogactors.wire.notes import without_contents
 from fogactors.wire.redaction import HIDDEN, Redactor
 from fogactors.wire.secrets import Secrets, redactor
 
@@ -215,7 +216,7 @@ class HistoryWriter:
         retry_at: datetime | None = None,
     ) -> None:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
-        args = bytes(task.args)
+        args = without_contents(bytes(task.args))
         result = b"" if value is None else bytes(value)
         text, written = ("", 0) if output is None else output.read()
         is_clean = not (error or text or _may_have_secrets(task.name, args, result))

@@ -123,7 +123,7 @@ def _pair_items(collection: Any, node: list[Any]) -> _Pairs:
     items: list[Any] = []
     nodes: list[Any] = []
     for child in node:
-        plain = without_notes(dump_tree(child))
+        plain = without_notes(dump_tree(child), keeps_files=True)
         items.append(by_content.get(plain, any_item))
         nodes.append(child if plain in by_content else load_tree(plain))
     return items, nodes

@@ -6,6 +6,9 @@ An unset field is sent with its value, because that value may come from a `defau
 have other defaults, or no class at all. A note is next to the value it describes, so it survives when a flow or an edit
 moves a part of the document. Readers remove the notes, decode the plain JSON, and then apply them.
 
+The content of an inline file (see `fogactors.payloads.references`) is treated like a note of its reference. It is not
+displayed, is not part of a fingerprint, and survives an edit.
+
 This module works on JSON alone. `fogactors.wire.pairing` writes notes for a value, and applies them to one.
 """
 
@@ -32,6 +35,8 @@ _TOKEN: Final = os.urandom(8).hex()
 """A random string that never leaves the process, so that an application's strings cannot contain it."""
 _REFERENCE: Final = b'"\\u0024payload:'
 _KEPT_REFERENCE: Final = f'"{_TOKEN}:'.encode()
+_INLINE_FILE: Final = re.compile(rb'("\\u0024payload:file:\w++:\d++:[\w%.~-]*+):[A-Za-z0-9+/=]*+')
+"""An inline file without its closing quote, which truncated JSON may lack."""
 _decode_tree: Final = json.Decoder(float_hook=Raw).decode
 
 
@@ -55,11 +60,18 @@ def with_references(raw: bytes) -> bytes:
     return raw.replace(_KEPT_REFERENCE, _REFERENCE)
 
 
-def without_notes(raw: bytes) -> bytes:
+def without_notes(raw: bytes, *, keeps_files: bool = False) -> bytes:
     """Return plain JSON. If there is nothing to remove, return the same object."""
+    if not keeps_files:
+        raw = without_contents(raw)
     if _PREFIX in raw:
         raw = _ZONE_NOTE.sub(b"", _UNSET_NOTE.sub(b"", raw))
     return raw.replace(_TAB_MARK, b'":') if b"\t" in raw else raw
+
+
+def without_contents(raw: bytes) -> bytes:
+    """Reduce each inline file to its reference."""
+    return _INLINE_FILE.sub(rb"\1", raw) if _REFERENCE in raw else raw
 
 
 def check_no_notes(raw: bytes) -> None:
@@ -97,6 +109,8 @@ def keep_notes(edited: bytes, old: bytes) -> bytes:
     Raises:
         BAD_VALUE: The JSON is invalid.
     """
+    for file in _INLINE_FILE.finditer(old):
+        edited = edited.replace(b'%b"' % file[1], b'%b"' % file[0])
     old = migrate_marks(old)
     if _PREFIX not in old:
         return edited

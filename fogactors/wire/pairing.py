@@ -191,7 +191,8 @@ def _dropped_keys(record: Any, node: dict[str, Any], unknown: set[str]) -> set[s
     """Return the unknown keys that a record has ignored."""
     keys = unknown.difference(getattr(record, "model_extra", None) or ())
     if keys and hasattr(record, "__pydantic_validator__"):
-        keys &= adapter_of(class_of(record)).ignored_keys(without_notes(dump_tree(node)))
+        plain = without_notes(dump_tree(node), keeps_files=True)
+        keys &= adapter_of(class_of(record)).ignored_keys(plain)
     return keys
 
 

@@ -124,7 +124,7 @@ class Codec:
     def decode(self, raw: Raw | bytes, *, allows_subset: bool = False) -> Any:
         """Decode JSON. Raises `BAD_VALUE` if it is invalid, or has an unknown field and `allows_subset` is false."""
         noted = migrate_marks(bytes(raw))
-        plain = without_notes(noted)
+        plain = without_notes(noted, keeps_files=True)
         check_no_notes(plain)  # Only a malformed note remains.
         value = self._load(plain)
         if self._rounds_decimals and may_be_rounded(plain):

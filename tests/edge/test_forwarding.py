@@ -75,14 +75,15 @@ async def test_events_keep_their_order_after_a_failed_upload(tmp_path, iteration
             assert net.ran == [1, 2]
 
 
-async def test_file_submitted_offline_returns_a_file(tmp_path):
+@pytest.mark.parametrize("size_mb", [0.001, 2.5])
+async def test_file_submitted_offline_returns_a_file(tmp_path, size_mb):
     async with Network.open(tmp_path, online=False) as net:
 
         @net.hub.task(name="reverse")
         async def reverse(source: File) -> File:
             return File.from_bytes(source.path.read_bytes()[::-1], source.name)
 
-        content = data(2.5)
+        content = data(size_mb)
         async with net.worker(), net.running_site():
             handle = await reverse.submit(File.from_bytes(content, "a.bin"))
             clear_cache()

@@ -39,7 +39,7 @@ def short_timeout(always_offload, monkeypatch) -> None:
 async def start_at_center(app: App, name: str, **options):
     """Submit a task whose central run waits for its gate, and wait until the site knows that the center has it."""
     app.gates[f"{name} at center"] = anyio.Event()
-    handle = await app.work.options(**options).submit(name, File.from_bytes(os.urandom(1000), "frame.jpg"))
+    handle = await app.work.options(**options).submit(name, File.from_bytes(os.urandom(5000), "frame.jpg"))
     await eventually(lambda: app.places(name), f"the start of {name}")
     await app.reason(handle)
     return handle

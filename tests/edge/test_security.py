@@ -211,10 +211,10 @@ async def test_site_cannot_access_foreign_payloads(tmp_path):
         @net.hub.task(name="read")
         async def read(source: File) -> None: ...
 
-        await submit_centrally(net, read, File.from_bytes(b"secret", "a"))
+        await submit_centrally(net, read, File.from_bytes(b"secret" * 1000, "a"))
         [reference] = find_references(args := net.queued()[0].args)
         blob = Blob(reference.id, reference.size)
-        for request in (protocol.Download(blob, 0, 6), UploadRequest(blob, 0, b"forged")):
+        for request in (protocol.Download(blob, 0, 6), UploadRequest(blob, 0, b"forged" * 1000)):
             with pytest.raises(PayloadLost):
                 await send(request)
         assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors[0][1] == Mentions("does not have")

@@ -78,7 +78,7 @@ def _add_readers(app: SimpleNamespace, history: History) -> None:
 
     async def read(job: str, source: File) -> None:
         with history.running("read", job) as run, source.open() as stream:
-            run.notes["content"] = stream.read().decode()
+            run.notes["content"] = stream.read().decode().rstrip()
 
     app.read = app.service.task(name="read")(read)
     app.read_once = app.service.task(name="read_once", unique="args")(read)

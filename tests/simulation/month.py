@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fogactors import File, chain
 from fogactors.ops.dlq import Operator, Selection
+from fogactors.payloads.references import MAX_INLINE_BYTES
 from fogactors.runtime.connect import connect
 from tests.simulation.app import DAY_S, SITE
 from tests.simulation.invariants import Guarantee
@@ -41,7 +42,7 @@ class Wait:
 
     @property
     def file(self) -> File:
-        return File.from_bytes(self.job.encode(), "only-copy")
+        return File.from_bytes(self.job.encode().ljust(MAX_INLINE_BYTES + 1), "only-copy")
 
     async def prepare(self) -> None:
         """Start the work that needs a running worker."""

@@ -30,6 +30,7 @@ from fogactors.errors import (
     TaskFailed,
     WorkerLost,
 )
+from fogactors.payloads.references import MAX_INLINE_BYTES
 from fogactors.wire.ids import scoped
 from fogactors.wire.messages import PRIORITIES, DeadLetter, TaskResult
 from tests.simulation.app import (
@@ -1187,6 +1188,7 @@ class TaskWithFile(PlainTask):
     def call(self, failures: int) -> Any:
         self.source, self.size = b"photo %d" % self.rng.randrange(3), self.rng.choice((0, 70_000, 70_000, 1_100_000))
         self.source += self.job.encode() * self.rng.randrange(2)
+        self.source += bytes(MAX_INLINE_BYTES) * self.rng.randrange(2)
         return self.app.render.call(File.from_bytes(self.source, "photo.jpg"), self.job, self.size, failures)
 
     def submit(self) -> Awaitable[Handle[Any]]:

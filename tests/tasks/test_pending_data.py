@@ -39,8 +39,11 @@ def read(shop):
     return read
 
 
+SCAN = b"too large to be inline" * 1000
+
+
 def scan() -> File:
-    return File.from_bytes(b"the only copy", "scan.tif")
+    return File.from_bytes(SCAN, "scan.tif")
 
 
 async def skip_days(days: float) -> None:
@@ -62,7 +65,7 @@ async def test_queued_task_keeps_its_file(shop, read):
         handle = await read.submit(scan())
         await skip_days(400)
         await fog.executor().tell(Resume())
-        assert await handle.result(10) == b"the only copy"
+        assert await handle.result(10) == SCAN
 
 
 async def test_cancelled_task_stays_cancelled(shop, read):

@@ -19,7 +19,7 @@ from fogactors.features.flows.store import FlowStore
 from fogactors.logs.events import log_event
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
-from fogactors.payloads.values import shrink
+from fogactors.payloads.values import detach_files, shrink
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.define.middleware import installed
 from fogactors.tasks.run.interception import Sending, sending
@@ -303,6 +303,7 @@ def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
     task.traceparent = head.traceparent
     task.headers = head.headers
     task.is_optional = node.error_slot != END
+    task.args = detach_files(task.args)
     body = encode(task)
     if len(body) > MAX_STEP_BYTES:
         envelope_bytes = len(body) - len(task.args)

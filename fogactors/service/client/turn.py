@@ -7,6 +7,7 @@ from fogactors.features.actors.files import message_holder
 from fogactors.features.actors.turn import FLOW_KIND, MAX_MESSAGE_BYTES, ActorSnapshot, Turn, check_size
 from fogactors.payloads.index import Holder, unsent_holder
 from fogactors.payloads.references import has_references
+from fogactors.payloads.values import detach_files
 from fogactors.service.client.deferring import DeferringClient
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import encode
@@ -49,6 +50,7 @@ class TurnClient(DeferringClient):
     # -- operations that take effect when the turn commits
 
     async def _save_task(self, task: TaskMessage) -> None:
+        task.args = detach_files(task.args)
         await self._direct.submitter.store_payloads(task)
         self._turn.publish(self._direct.service, task.id, task, self._holder)
 

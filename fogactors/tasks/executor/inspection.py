@@ -26,6 +26,7 @@ from fogactors.tasks.history import JSON_BYTES
 from fogactors.tasks.requests import Activity, HeldTaskStatus
 from fogactors.wire.messages import AttemptCount, Count, Number, Priority, Seconds, Text
 from fogactors.wire.monitoring import DeviceUsage, Load
+from fogactors.wire.notes import without_contents
 from fogactors.wire.secrets import Secrets
 
 MAX_REPORTED_RUNNING: Final = 100
@@ -158,7 +159,7 @@ class Inspector:
         return Activity(
             status=self._status(held),
             generation=task.generation,
-            args=secrets.json(bytes(task.args)[:JSON_BYTES]),
+            args=secrets.json(without_contents(bytes(task.args))[:JSON_BYTES]),
             output=secrets.output(output),
             written=written,
             stack=secrets.text(stack),

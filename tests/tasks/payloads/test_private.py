@@ -211,15 +211,17 @@ async def test_task_that_is_called_directly_has_a_scratch_directory(service):
 
 
 async def test_many_equal_files_share_a_cache_entry_of_bounded_size(service):
+    blank = data(0.01)
+
     @service.task
     async def split(ctx: Context = Context()) -> list[File]:
         paths = [ctx.scratch_dir / f"page-{number}" for number in range(100)]
         for path in paths:
-            path.write_text("blank")
+            path.write_bytes(blank)
         pages = [File(path) for path in paths]
-        assert len(list((local_cache().root / content_id(b"blank")).iterdir())) < 20
+        assert len(list((local_cache().root / content_id(blank)).iterdir())) < 20
         return pages
 
     async with service.testing():
         pages = await (await split.submit()).result(30)
-        assert [(page.name, page.path.read_text()) for page in pages] == [(f"page-{n}", "blank") for n in range(100)]
+        assert [(page.name, page.path.read_bytes()) for page in pages] == [(f"page-{n}", blank) for n in range(100)]

@@ -1,6 +1,7 @@
 """Large values and files, with real processes, servers and an S3 server."""
 
 import asyncio
+import base64
 import filecmp
 import hashlib
 import html
@@ -415,6 +416,21 @@ async def test_dead_letter_with_a_file_can_be_downloaded_edited_and_replayed(app
             return (await handle.outcome(5)).state == "succeeded"
 
         await eventually(has_succeeded)
+
+
+@pytest.mark.part("console")
+async def test_inline_file_of_a_dead_letter_can_be_downloaded_but_is_not_shown(app):
+    await app.node()
+    async with app.service, Visitor(await start_console(app.fog)) as visitor:
+        handle = await app.code.parse.submit(File.from_bytes(b"eleven", "number.txt"))
+        await until_indexed(app, handle)
+        await visitor.sign_in()
+        await visitor.sees(f"/task?id={handle}", "ValueError")
+        pages = [(await visitor.get(f"/{page}?id={handle}")).text for page in ("task", "letter")]
+        (link,) = re.findall(r'href="(/download[^"]*)"', pages[0])
+        assert (await visitor.get(html.unescape(link))).content == b"eleven"
+        shown = [(await app.fog.run("dlq", "show", handle)).out, *pages]
+        assert not any(base64.b64encode(b"eleven").decode() in text for text in shown)
 
 
 @pytest.mark.slow

@@ -582,8 +582,8 @@ async def test_damaged_file_in_the_cache_is_downloaded_again(service):
         return note.path.read_text()
 
     async with service.testing(**LATER):
-        handle = await read.options(delay_s=2).submit(note := File.from_bytes(b"hello", "note"))
+        handle = await read.options(delay_s=2).submit(note := File.from_bytes(b"hello" * 1000, "note"))
         (path := note.readonly_path).chmod(0o644)
-        path.write_bytes(bytes(5))
+        path.write_bytes(bytes(5000))
         os.utime(path, (SEALED_AT, SEALED_AT))  # A power failure changes the content without changing the time.
-        assert await handle.result(30) == "hello"
+        assert await handle.result(30) == "hello" * 1000

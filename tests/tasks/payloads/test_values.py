@@ -23,7 +23,7 @@ from fogactors import ConfigError, Durable, File, PayloadLost, TaskArgumentError
 from fogactors.payloads.cache import REHASHED_BYTES, Pin, local_cache
 from fogactors.payloads.file import locate
 from fogactors.payloads.local import CacheKeeper
-from fogactors.payloads.references import Reference, describe, find_references, has_references
+from fogactors.payloads.references import MAX_INLINE_BYTES, Reference, describe, find_references, has_references
 from fogactors.payloads.values import fit, inflate, shrink
 from fogactors.wire.calls import from_json, to_json
 from tests.tasks.payloads.support import MIB, data, limit_disk
@@ -188,7 +188,7 @@ def test_temporary_file_may_be_deleted_before_its_upload(size, can_link, monkeyp
     assert file.size == size
 
 
-@pytest.mark.parametrize("size", [10, REHASHED_BYTES + 1])
+@pytest.mark.parametrize("size", [MAX_INLINE_BYTES + 1, REHASHED_BYTES + 1])
 def test_file_that_changes_before_its_upload_is_rejected(size, tmp_path):
     (path := tmp_path / "frame.jpg").write_bytes(bytes(size))
     (reference,) = find_references(to_json(File(path)))
