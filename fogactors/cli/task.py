@@ -26,12 +26,10 @@ from fogactors.features.history.search import MAX_LIMIT, TaskSearch, task_filter
 from fogactors.logs.output import KEPT_CHARS
 from fogactors.ops.activity import activity_of
 from fogactors.ops.formats import count_of, described
-from fogactors.ops.purge import Purge, PurgePlan, plan_purge
 from fogactors.ops.signals import send_typed_signal
 from fogactors.parts import first_result
 from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.connect import Clients, connect
-from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.runtime.project import remote_settings, run_main
 from fogactors.store import Store
 from fogactors.tasks.client.tracker import Tracker
@@ -46,6 +44,8 @@ from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import ControlReply, TaskState
 from fogactors.wire.operations import Cancellation, TaskStatus, TaskStep
 from fogactors.wire.redaction import Redactor
+lazy from fogactors.ops.purge import Purge, PurgePlan, plan_purge
+lazy from fogactors.runtime.observe.terminal import PlainTable, create_console
 
 EXIT_NOT_FOUND: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
