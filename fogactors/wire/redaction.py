@@ -44,6 +44,7 @@ _SCALAR: Final = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?|[^\s,:\[\]{}"]++', re.DOTA
 _TOKEN: Final = re.compile(rb"%b|[\[\]{}]" % _SCALAR.pattern, re.DOTALL)
 _REFERENCE: Final = b'"\\u0024payload:'
 
+_COMPLETE_REFERENCE: Final = re.compile(rb'"\\u0024payload:[\w%.~:-]*+"(?!\s*:)')
 _COMPLETE_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"', re.DOTALL)
 
 _CUT_PASSWORD: Final = re.compile(r"(://[^\s:@/]*+:)[^\s@/]++$")
@@ -153,6 +154,8 @@ class Redactor:
         """Return whether JSON may have a secret. This is much faster than finding one."""
         if self._rules and self.hides_everything(task):
             return bool(raw)
+        if _REFERENCE in raw:  # Its escape and its colons would be taken as clues.
+            raw = _COMPLETE_REFERENCE.sub(b'""', raw)
         if b'"' not in raw or not any(map(raw.decode(errors="replace").lower().__contains__, self._clues)):
             return False
         return any(self._may_hide_string(task, *string) for string in set(_STRING.findall(raw)))

@@ -60,6 +60,12 @@ def test_json_is_redacted_by_key_or_task_name(task, raw, expected):
     assert HIDER.may_hide(task, raw)
 
 
+@pytest.mark.parametrize(("key", "is_secret"), [(b"scan", False), (b"private_key", True)])
+def test_reference_is_a_secret_only_under_a_secret_name(key, is_secret):
+    raw = b'{"%b":"\\u0024payload:file:%b:17:token.txt"}' % (key, b"a" * 32)
+    assert Redactor().may_hide("t", raw) == is_secret
+
+
 @pytest.mark.parametrize(
     "template",
     [
