@@ -25,7 +25,7 @@ from fogactors.wire.operations import Blob, CallRequest, Id, Operation, Parcel
 from fogactors.wire.releases import ReleaseManifest, ReleaseOrder
 from fogactors.wire.topology import WORK_PREFIX
 
-VERSION: Final = "site/1"
+VERSION: Final = "site/2"
 """The AMQP `type` of a request. A gateway rejects any other version."""
 EVENT_QUEUE: Final = "uplink.events"
 """The name of the site's queue for the events that it forwards."""

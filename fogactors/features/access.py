@@ -13,7 +13,7 @@ from fogactors.features.schedules.store import SCHEDULE_GRANTS
 from fogactors.features.steps.store import STEP_GRANTS
 from fogactors.features.streams.store import STREAM_GRANTS
 from fogactors.payloads.index import PAYLOAD_GRANTS
-from fogactors.wire.access import GRANTS, AccessRole, User
+from fogactors.wire.access import EXECUTORS, GRANTS, AccessRole, User
 
 REDIS_GRANTS: Final = (
     INSPECTION_GRANTS,
@@ -31,11 +31,14 @@ REDIS_GRANTS: Final = (
 _CONNECT: Final = "+ping +select +time +client|setname"
 _REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
 _READ_FORMAT: Final = "~fog:format +get"  # Every process checks the format of the store at startup.
+_RAISE_FORMAT_ROLES: Final = (*EXECUTORS, "dlq-reaper", "task-submitter", "operator")
 
 
 def redis_selectors(role: AccessRole) -> list[str]:
     """Return a role's ACL selectors."""
     selectors = list(GRANTS[role].redis)
+    if role in _RAISE_FORMAT_ROLES:
+        selectors.append("~fog:format +setnx")
     for grants in REDIS_GRANTS:
         for roles, added in grants.items():
             if role in roles:

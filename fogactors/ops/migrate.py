@@ -266,7 +266,7 @@ async def _move(
 async def _copy_store(source: Keyspace, url: str) -> MigrationProgress:
     target = create_store(url, "migrate")
     try:
-        await target.check(runs_scripts=True)
+        await target.check(runs_scripts=True, sends_values=True)
         await target.loss.adopt_flows()
         conflicts: list[str] = []
         plan = copy_plan(source, target, conflicts)

@@ -254,7 +254,7 @@ async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool
             await _check_topology(bus, required)
             with suppress(StoreUnavailable):
                 timeout_s = _STORE_CHECK_S + TIMEOUT_ROUND_TRIPS * bus.round_trip_s
-                await clients.store.check(timeout_s, runs_scripts=runs_scripts)
+                await clients.store.check(timeout_s, runs_scripts=runs_scripts, sends_values=runs_scripts)
             return
         except BusUnavailable as error:
             if loop_time() >= started + boot_wait_s:
@@ -275,7 +275,7 @@ async def wait_for_store(settings: Settings, store: Store, *, runs_scripts: bool
     deadline = math.inf
     for attempt in count():
         try:
-            await store.check(runs_scripts=runs_scripts)
+            await store.check(runs_scripts=runs_scripts, sends_values=runs_scripts)
             return
         except StoreUnavailable:
             deadline = math.inf

@@ -13,16 +13,10 @@ from typing import Any, Final, cast
 from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError, NoPermissionError, ResponseError
 
 from fogactors.errors import StoreUnavailable, StoreUnsupported
+from fogactors.store.format import FORMAT, FORMAT_KEY
 
 OLDEST: Final = 7
 """The oldest supported major version. Scripts use `PEXPIRE ... NX` and other options that Redis 7.0 added."""
-
-FORMAT_KEY: Final = "fog:format"
-FORMAT: Final = 1
-"""The format of the store's records. A store without `FORMAT_KEY` has format 1, so this version never writes the key.
-
-A version with an incompatible format must set the key before it writes any record, so that older versions reject it.
-"""
 
 _SCRIPT: Final = "return redis.REDIS_VERSION"  # This field is nil before Redis 7.0.
 _SHA: Final = hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest()

@@ -13,8 +13,8 @@ from fogactors.store.breaker import within
 from fogactors.store.budget import BudgetStore
 from fogactors.store.clock import Clock
 from fogactors.store.damage import DamageStore
+from fogactors.store.format import FormatOperations
 from fogactors.store.groups import GroupOperations
-from fogactors.store.heartbeats import HeartbeatOperations
 from fogactors.store.history import HistoryStore
 from fogactors.store.holds import HoldStore
 from fogactors.store.idempotency import IdempotencyOperations
@@ -31,7 +31,7 @@ from fogactors.wire.calls import BAD_VALUE
 
 
 class Store(
-    ResultOperations, AttemptOperations, IdempotencyOperations, LeaseOperations, GroupOperations, HeartbeatOperations
+    ResultOperations, AttemptOperations, IdempotencyOperations, LeaseOperations, GroupOperations, FormatOperations
 ):
     """A client for Redis or the embedded store. Create one with `fogactors.store.connect.create_store`.
 
@@ -69,7 +69,7 @@ class Store(
         except TimeoutError:
             raise StoreUnavailable(f"the store did not reply within {timeout:g} s") from None
 
-    async def check(self, timeout: float = 10.0, *, runs_scripts: bool = False) -> None:
+    async def check(self, timeout: float = 10.0, *, runs_scripts: bool = False, sends_values: bool = False) -> None:
         """Check that the server is supported and read its clock, in one round trip.
 
         Once a server has passed the check, later calls in this process only read the clock.
@@ -77,13 +77,16 @@ class Store(
         Args:
             timeout: The timeout in seconds.
             runs_scripts: Whether the user must have permission to run scripts.
+            sends_values: Whether the caller sends an application's values, and therefore needs `raise_format`.
 
         Raises:
-            StoreUnsupported: The server's version, mode or configuration is not supported.
+            StoreUnsupported: The server's version, mode, configuration or format is not supported.
         """
         asked = Clock.steady()
         time = await within(timeout, self.transport.check("connect to the store", runs_scripts=runs_scripts))
         self.transport.adjust_clock(time, asked)
+        if sends_values:
+            await within(timeout, self.raise_format())
 
     async def close(self) -> None:
         """Disconnect and stop all subscriptions. Further operations raise `StoreUnavailable`."""

@@ -251,7 +251,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         batches: The batches since the process started, by task name.
     """
 
-    schema: str = schema_field("beat/1")
+    schema: str = schema_field("beat/2")
     node: Text
     role: Text
     at: UTC

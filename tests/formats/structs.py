@@ -105,7 +105,7 @@ STRUCTS = {
 CONSTANTS = {
     "journal_version": "embedded.journal:VERSION",
     "store_format": "store.capabilities:FORMAT",
-    "store_format_key": "store.capabilities:FORMAT_KEY",
+    "store_format_key": "store.format:FORMAT_KEY",
     "edge_protocol": "edge.protocol:VERSION",
     "store_protocol": "embedded.store.protocol:HEADER",
     "payload_part_bytes": "payloads.backends:Backend.part_bytes",

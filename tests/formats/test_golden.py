@@ -25,6 +25,14 @@ FILES = ("structs.txt", "records.txt")
 
 FLOW_KEYS = "".join(rf"\nfog:flow:#_#.flow{part}" for part in ("", ":open", ":pending", ":ready", ":taken"))
 RETIRED = {
+    # Version 0.5 has raised every format number. Stored heartbeats of any version are still decoded.
+    "edge_protocol = 'site/1'",
+    "store_protocol = b'FOGSTOR1'",
+    "journal_version = 6",
+    "store_format = 1",
+    "publish site.up.north [] type=site/1 message_id correlation_id user_id =",
+    "string fog:beat:north:site:#:# = $: beat/1",
+    'heartbeat.schema: str = "beat/1"',
     # These structs are now dataclasses, which are also encoded as objects.
     "cancellation: object",
     "task_status: object",

@@ -26,13 +26,14 @@ pytestmark = pytest.mark.asyncio
 def journal_format(version: int) -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(files, "VERSION", version)
+        patch.setattr(files, "READABLE_VERSIONS", (version,))
         for table in TABLES:
-            patch.setattr(table, "_seed", crc32(f"{table.name} {version}".encode()))
+            patch.setattr(table, "_seeds", [crc32(f"{table.name} {version}".encode())])
         yield
 
 
 @pytest.mark.parametrize("is_suspect", [False, True])
-@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+@pytest.mark.parametrize("version", [5, VERSION + 1])
 async def test_data_directory_in_another_format_is_kept(tmp_path: Path, version: int, is_suspect: bool):
     with journal_format(version):
         async with Journal.open(tmp_path) as journal:
@@ -45,6 +46,20 @@ async def test_data_directory_in_another_format_is_kept(tmp_path: Path, version:
     with journal_format(version):
         async with Journal.open(tmp_path) as journal:
             assert journal.entries["kind"] == {"key": (None, b"value")}
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+async def test_upgraded_data_directory_is_rejected_by_the_old_version(tmp_path: Path, is_suspect: bool):
+    with journal_format(6):
+        async with Journal.open(tmp_path) as journal:
+            journal.put("kind", "key", b"value")
+    if is_suspect:
+        files.mark_damaged(tmp_path / NAME)
+    async with Journal.open(tmp_path) as journal:
+        assert journal.entries["kind"] == {"key": (None, b"value")}
+    with journal_format(6), raises(ConfigError, f"has data format {VERSION}"):
+        async with Journal.open(tmp_path):
+            pass
 
 
 @pytest.mark.virtual_time

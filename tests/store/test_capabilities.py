@@ -14,10 +14,10 @@ import redis.asyncio
 from fogactors.errors import StoreUnavailable, StoreUnsupported
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.capabilities import FORMAT, FORMAT_KEY
+from fogactors.store.format import FORMAT, FORMAT_KEY
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import TaskResult
-from fogactors.wire.monitoring import Heartbeat
+from fogactors.wire.monitoring import Heartbeat, UplinkReport
 from tests.services import RedisServer
 from tests.services.releases import OLD_REDIS
 from tests.services.replicated import SentinelServer
@@ -75,6 +75,35 @@ async def test_store_in_another_format_is_rejected():
         await store.transport.command("set the format", "SET", FORMAT_KEY, FORMAT + 1)
         with raises(StoreUnsupported, f"format '{FORMAT + 1}'", f"format {FORMAT}"):
             await store.check()
+
+
+async def stored_format(store: Store) -> bytes | None:
+    return await store.transport.command("read the format", "GET", FORMAT_KEY)
+
+
+async def test_only_a_sender_of_values_raises_the_format():
+    async with store_with() as store:
+        await store.check()
+        assert await stored_format(store) is None
+        await store.check(sends_values=True)
+        assert await stored_format(store) == b"2"
+
+
+async def test_format_is_not_raised_while_an_older_process_runs():
+    old = Heartbeat(schema="beat/1", node="n1", role="worker-shop", at=AT)
+    async with store_with() as store:
+        await anyio.to_thread.run_sync(write_beat, store, old, 60)
+        with raises(StoreUnsupported, "older version", "worker-shop on n1"):
+            await store.check(sends_values=True)
+        assert await stored_format(store) is None
+
+
+@pytest.mark.parametrize("fields", [{}, {"schema": "beat/1", "uplink": UplinkReport()}], ids=["current", "old site"])
+async def test_other_heartbeats_do_not_delay_the_format(fields):
+    async with store_with() as store:
+        await anyio.to_thread.run_sync(write_beat, store, Heartbeat(node="n1", role="site", at=AT, **fields), 60)
+        await store.check(sends_values=True)
+        assert await stored_format(store) == b"2"
 
 
 async def test_version_and_role_are_described_without_info():

@@ -196,7 +196,7 @@ ALLOWED = {
     "rabbitmq:cluster:members": {"node-sentinel": "sadd smembers srem"},
     "rabbitmq:node:a:heartbeat": {"node-sentinel": "exists set"},
     "fog:replication": {" ".join(ACCESS_ROLES): "publish"},
-    "fog:format": {" ".join(ACCESS_ROLES): "get"},
+    "fog:format": {" ".join(ACCESS_ROLES): "get", f"{EXECUTORS} dlq-reaper task-submitter operator": "setnx"},
     "fog:other": {},
     "__keyspace@0__:fog:beats": {},
     "other": {},

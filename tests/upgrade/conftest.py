@@ -2,9 +2,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.releases import install_old_release
+from tests.upgrade.releases import RELEASES, install_release
 
 
-@pytest.fixture(scope="session")
-def old_python() -> Path:
-    return install_old_release()
+@pytest.fixture(scope="session", params=RELEASES)
+def old_python(request: pytest.FixtureRequest) -> Path:
+    return install_release(request.param)

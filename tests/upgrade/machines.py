@@ -47,6 +47,10 @@ class Machine:
             "TASKS__UNKNOWN_FOR_S": "3600",
         }
 
+    @property
+    def is_version_0_3(self) -> bool:
+        return "release-0.3" in str(self.python)
+
     def install_new_release(self) -> None:
         self.python = NEW_PYTHON
 
@@ -60,10 +64,14 @@ class Machine:
         await process.line(" is up ", WAIT_S)
         return process
 
-    async def up(self, *words: str) -> Command:
-        """Start `fogactors up` on this machine's data directory, and wait until it accepts connections."""
+    def start_up(self, *words: str) -> Command:
+        """Start `fogactors up` on this machine's data directory."""
         options = ("--data", "data", "--listen", self.services.address, "--processes", "1")
-        process = self.start("fogactors", "up", *words, *options, services=Services("", ""))
+        return self.start("fogactors", "up", *words, *options, services=Services("", ""))
+
+    async def up(self, *words: str) -> Command:
+        """Call `start_up`, and wait until the server accepts connections."""
+        process = self.start_up(*words)
         self.processes.append(process)
         await process.line("the server is up", WAIT_S)
         return process

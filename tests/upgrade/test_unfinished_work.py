@@ -1,4 +1,4 @@
-"""The work that version 0.3 leaves unfinished continues after an upgrade, on `fogactors up` and on RabbitMQ."""
+"""The work that an older release leaves unfinished continues after an upgrade, on `fogactors up` and on RabbitMQ."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -29,14 +29,14 @@ def center(old_python: Path, shared_services: Services, tmp_path_factory: pytest
 
 @pytest.fixture(scope="module", autouse=True)
 def ids(center: Machine) -> dict[str, str]:
-    """Leave work unfinished with 0.3, upgrade to 0.4, and return the IDs that 0.3 has generated."""
+    """Leave work unfinished with the old release, upgrade, and return the IDs that it has generated."""
     return anyio.run(upgrade_with_unfinished_work, center)
 
 
 async def upgrade_with_unfinished_work(center: Machine) -> dict[str, str]:
     await start_everything(center)
     ids = await center.call("start_work")
-    await center.wait_for(*(f"{text} on 0.3" for text in STARTED))
+    await center.wait_for(*(f"{text} on old" for text in STARTED))
     await eventually(lambda: has_dead_letter(center), "the dead letter", WAIT_S)
     await center.stop()
 
@@ -46,12 +46,13 @@ async def upgrade_with_unfinished_work(center: Machine) -> dict[str, str]:
     await center.stop()
 
     center.install_new_release()
-    await start_everything(center, "--beat")
+    await start_everything(center)
     return ids
 
 
-async def start_everything(center: Machine, *celery_options: str) -> None:
-    celery = ("--celery", "celery_app", "--pool", "threads", *celery_options)
+async def start_everything(center: Machine) -> None:
+    beat = () if center.is_version_0_3 else ("--beat",)  # Version 0.3 always ran the schedules.
+    celery = ("--celery", "celery_app", "--pool", "threads", *beat)
     if center.services.is_up:
         process = await center.up("app:shop", *celery)
         await process.line("worker-shop is up", WAIT_S)
@@ -72,7 +73,7 @@ async def test_finished_result_keeps_its_file(center: Machine):
 
 @pytest.mark.parametrize("priority", ["high", "normal", "low"])
 async def test_queued_task_runs(center: Machine, priority: str):
-    assert await center.result(f"queued-{priority}") == f"{priority} on 0.4"
+    assert await center.result(f"queued-{priority}") == f"{priority} on new"
 
 
 async def test_queued_task_receives_its_file(center: Machine):
@@ -80,7 +81,7 @@ async def test_queued_task_receives_its_file(center: Machine):
 
 
 async def test_interrupted_task_runs_again(center: Machine):
-    assert await center.result("running") == "running on 0.4"
+    assert await center.result("running") == "running on new"
 
 
 async def test_idempotency_key_detects_a_duplicate(center: Machine, ids: dict[str, str]):
@@ -92,7 +93,7 @@ async def test_unique_task_detects_a_duplicate(center: Machine, ids: dict[str, s
 
 
 async def test_flow_finishes_without_repeating_steps(center: Machine, ids: dict[str, str]):
-    assert await center.call("flow_result", ids["flow"]) == "closed branch on 0.3 + open branch on 0.4 on 0.4"
+    assert await center.call("flow_result", ids["flow"]) == "closed branch on old + open branch on new on new"
 
 
 async def test_failed_flow_can_be_resumed(center: Machine, ids: dict[str, str]):
@@ -110,7 +111,7 @@ async def test_dead_letter_can_be_replayed_with_its_file(center: Machine):
 
 @pytest.mark.parametrize("kind", ["declared", "added", "Celery"])
 async def test_schedule_keeps_running(center: Machine, kind: str):
-    await center.wait_for(f"{kind} schedule on 0.4")
+    await center.wait_for(f"{kind} schedule on new")
 
 
 async def test_paused_schedule_stays_paused(center: Machine):
@@ -118,11 +119,11 @@ async def test_paused_schedule_stays_paused(center: Machine):
 
 
 async def test_queued_event_is_handled(center: Machine):
-    await center.wait_for("queued event on 0.4")
+    await center.wait_for("queued event on new")
 
 
 async def test_actor_keeps_its_state_and_mailbox(center: Machine):
-    assert await center.call("items", "ada", 3) == ["tea on 0.3", "milk on 0.4", "sugar on 0.4"]
+    assert await center.call("items", "ada", 3) == ["tea on old", "milk on new", "sugar on new"]
 
 
 async def test_actor_repeats_its_reply_to_a_duplicate(center: Machine):
@@ -130,12 +131,12 @@ async def test_actor_repeats_its_reply_to_a_duplicate(center: Machine):
 
 
 async def test_actor_receives_the_awaited_result(center: Machine):
-    assert await center.call("items", "order", 1) == ["parcel on 0.4 on 0.4"]
+    assert await center.call("items", "order", 1) == ["parcel on new on new"]
 
 
 @pytest.mark.parametrize("text", ["queued Celery task", "delayed Celery task", "CELERY CHAIN"])
 async def test_celery_task_runs(center: Machine, text: str):
-    await center.wait_for(f"{text} on 0.4")
+    await center.wait_for(f"{text} on new")
 
 
 async def test_delayed_task_keeps_its_delay(center: Machine):
@@ -147,15 +148,15 @@ async def test_cancelled_task_stays_cancelled(center: Machine):
 
 
 async def test_retry_reuses_the_saved_step(center: Machine):
-    assert await center.result("retrying") == "step on 0.3, attempt 2"
+    assert await center.result("retrying") == "step on old, attempt 2"
 
 
 async def test_actor_timer_fires(center: Machine):
-    assert await center.call("items", "timer", 1) == ["alarm on 0.4"]
+    assert await center.call("items", "timer", 1) == ["alarm on new"]
 
 
 async def test_failed_turn_is_retried(center: Machine):
-    assert await center.call("items", "retry", 1) == ["retried on 0.4"]
+    assert await center.call("items", "retry", 1) == ["retried on new"]
 
 
 async def test_waiting_tasks_keep_their_concurrency_limit(center: Machine):

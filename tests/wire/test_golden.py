@@ -413,10 +413,10 @@ GOLDEN_JSON = {
         b'nt":1,"memory_percent":2,"round_trip_s":0.5,"uplink":{"overflowed_at":"2026-01-02T03:04:05Z"},"ttl_s":90'
         b'.0,"writer":"w"}'
     ),
-    "beat-minimal": b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z"}',
+    "beat-minimal": b'{"schema":"beat/2","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z"}',
     "beat-full": (
         b'{"tier":"medium","cpu":0.75,"memory_mb":768,"cpu_used":0.5,"memory_used_mb":256,"running":2,'
-        b'"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:06.250000Z","lag_s":0.25}'
+        b'"schema":"beat/2","node":"edge-1","role":"executor","at":"2026-01-02T03:04:06.250000Z","lag_s":0.25}'
     ),
     "metrics-minimal": (
         b'{"schema":"metrics/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z","window_s":5.0}'
@@ -630,11 +630,11 @@ GOLDEN_MSGPACK = {
         "72a177"
     ),
     "beat-minimal": (
-        "de0004a6736368656d61a6626561742f31a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d6ff695735a5"
+        "de0004a6736368656d61a6626561742f32a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d6ff695735a5"
     ),
     "beat-full": (
         "de000ba474696572a66d656469756da3637075cb3fe8000000000000a96d656d6f72795f6d62cd0300a86370755f75736564"
-        "cb3fe0000000000000ae6d656d6f72795f757365645f6d62cd0100a772756e6e696e6702a6736368656d61a6626561742f31"
+        "cb3fe0000000000000ae6d656d6f72795f757365645f6d62cd0100a772756e6e696e6702a6736368656d61a6626561742f32"
         "a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d7ff3b9aca00695735a6a56c61675f73cb3fd00000"
         "00000000"
     ),

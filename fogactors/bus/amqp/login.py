@@ -16,7 +16,7 @@ from fogactors.bus.hosts import Hosts
 from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable
 from fogactors.util.clock import loop_time
 
-CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
+CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 3}
 """The client properties sent at login. `fogactors up` rejects clients with a different `up_protocol`."""
 CAPABILITIES: Final[FieldTable] = {
     "authentication_failure_close": True,

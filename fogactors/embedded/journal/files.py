@@ -14,7 +14,15 @@ from typing import Any, Final
 import msgspec
 
 from fogactors.embedded.journal import redo
-from fogactors.embedded.journal.records import ENTRIES, PAGE_BYTES, TABLES, VERSION, DamageError, is_damage
+from fogactors.embedded.journal.records import (
+    ENTRIES,
+    PAGE_BYTES,
+    READABLE_VERSIONS,
+    TABLES,
+    VERSION,
+    DamageError,
+    is_damage,
+)
 from fogactors.embedded.journal.salvage import WriteAheadLog, read_file, salvage
 from fogactors.errors import ConfigError
 from fogactors.util.files import lock, replace_durably
@@ -69,7 +77,7 @@ def _connect(path: Path) -> sqlite3.Connection:
 
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
-        _check_version(connection, path)
+        version = _check_version(connection, path)
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA temp_store = MEMORY")  # A read-only container has no temporary directory.
         connection.execute("PRAGMA secure_delete = ON")  # See `salvage`.
@@ -78,6 +86,8 @@ def _connect(path: Path) -> sqlite3.Connection:
         _verify(connection)
         if redo.recover(*read_redo_log(path), connection).is_damaged:
             raise DamageError("the redo log is damaged")
+        if version != VERSION:
+            _upgrade(connection)
         with suppress(sqlite3.OperationalError):  # The disk may be full.
             connection.execute("PRAGMA wal_checkpoint(RESTART)")  # Invalidate the frames of an interrupted commit.
     except BaseException:
@@ -99,10 +109,24 @@ def _verify(connection: sqlite3.Connection) -> None:
             pass
 
 
-def _check_version(connection: sqlite3.Connection, path: Path) -> None:
+def _upgrade(connection: sqlite3.Connection) -> None:
+    """Convert a verified database to the current version, in one transaction.
+
+    Changing only the header would not lock out an older release, which would take the new header for damage.
+    """
+    with connection:
+        connection.execute("BEGIN")
+        for table in TABLES:
+            table.renew_checksums(connection)
+        connection.execute(f"PRAGMA user_version = {VERSION}")
+    connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # The log is now as large as the database.
+
+
+def _check_version(connection: sqlite3.Connection, path: Path) -> int:
+    """Return the version of a database. Raises `ConfigError` if it is not readable."""
     version = connection.execute("PRAGMA user_version").fetchone()[0]
-    if version == VERSION:
-        return
+    if version in READABLE_VERSIONS:
+        return version
     is_ours = version == 0
     with suppress(sqlite3.Error, DamageError):  # A checksum proves the version, even if the header is damaged.
         is_ours = is_ours or any(next(table.select(connection), None) for table in TABLES)

@@ -7,9 +7,11 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-VERSION: Final = 6
-"""The version of the data format. Increase it whenever the tables, the saved messages or the store's keys change
-incompatibly. A journal with any other version is rejected."""
+VERSION: Final = 7
+"""The version of the data format. Increase it whenever an older release would misread the tables, the saved messages or
+the store's keys."""
+READABLE_VERSIONS: Final = (VERSION, 6)
+"""The versions that can be opened. Releases 0.3 and 0.4 wrote version 6, which differs only in its checksums."""
 PAGE_BYTES: Final = 4096
 
 Row = tuple[Any, ...]
@@ -49,11 +51,21 @@ class JournalTable:
         ending = f", PRIMARY KEY ({key})) WITHOUT ROWID" if key else ")"
         self.definition = f"CREATE TABLE {name} ({', '.join(columns)}, checksum{ending}"
         self._insert = f"INSERT OR REPLACE INTO {name} VALUES ({'?, ' * len(columns)}?)"  # noqa: S608
-        self._seed = crc32(f"{name} {VERSION}".encode())
+        self._columns = ", ".join(column.split()[0] for column in columns)
+        self._seeds = [crc32(f"{name} {version}".encode()) for version in READABLE_VERSIONS]
 
     def checksum(self, row: Row) -> int:
         """Return the checksum of a record's values. It differs between tables and between format versions."""
-        return crc32(_encode(row), self._seed)
+        return crc32(_encode(row), self._seeds[0])
+
+    def is_intact(self, row: Row, checksum: object) -> bool:
+        """Return whether a record has the checksum of a readable version."""
+        return checksum == self.checksum(row) or any(checksum == crc32(_encode(row), seed) for seed in self._seeds[1:])
+
+    def renew_checksums(self, connection: sqlite3.Connection) -> None:
+        """Give every record the checksum of the current version. The records must have been verified."""
+        connection.create_function("current_checksum", -1, lambda *row: self.checksum(row))
+        connection.execute(f"UPDATE {self.name} SET checksum = current_checksum({self._columns})")  # noqa: S608
 
     def insert(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
         """Insert or replace records."""
@@ -63,7 +75,7 @@ class JournalTable:
         """Yield the matching records, without their checksums. Raises `DamageError` and `sqlite3.Error`."""
         for row in connection.execute(f"SELECT * FROM {self.name} WHERE {where}", parameters):  # noqa: S608
             values = row[:-1]
-            if self.checksum(values) != row[-1]:
+            if not self.is_intact(values, row[-1]):
                 raise DamageError(f"a record in the table {self.name} does not match its checksum")
             yield values
 

@@ -297,7 +297,7 @@ class _TableReader:
                 row = tuple(values)
             else:
                 row = (rowid, *values[1:])
-            if self._table.checksum(row) == checksum:
+            if self._table.is_intact(row, checksum):
                 return row, end
         return None, end
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct, msgpack
 
-HEADER: Final = b"FOGSTOR1"
+HEADER: Final = b"FOGSTOR2"
 MAX_REQUEST_BYTES: Final = 64 * 1024 * 1024
 UPLINK: Final = b"UPLINK"
 """The command that carries the requests in `fogactors.edge.client`. Only an edge site's store accepts it."""

@@ -166,7 +166,7 @@ class EventBus(Connected, EventBusOptions):
         if self._store is not None and self.store_client is None:
             stack.push_async_callback(close_store, self._store)
             try:
-                await self._store.check(STORE_CHECK_S)
+                await self._store.check(STORE_CHECK_S, sends_values=True)
             except StoreUnsupported:
                 raise
             except StoreError:

@@ -53,7 +53,7 @@ class StoreCheck:
     async def _check(self) -> None:
         self._has_passed = False
         try:
-            await self._store.check()
+            await self._store.check(sends_values=True)
         except StoreUnsupported as error:
             self._unsupported = error
         except StoreError:

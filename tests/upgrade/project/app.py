@@ -1,4 +1,4 @@
-"""The application, which runs unchanged on both releases. `shop` runs at the center, and `cams` runs at a site."""
+"""The application, which runs unchanged on every release. `shop` runs at the center, and `cams` runs at a site."""
 
 import asyncio
 import time
@@ -7,16 +7,17 @@ from pathlib import Path
 
 from fogactors import Context, Durable, Event, File, RetryPolicy, Service, TaskFailure, query
 
-IS_OLD = find_spec("fogactors.compat") is not None
-"""Whether this is 0.3. Version 0.4 has moved that package."""
-RELEASE = "0.3" if IS_OLD else "0.4"
+IS_OLD = find_spec("fogactors.extend") is None
+"""Whether this is 0.3 or 0.4. Version 0.5 has added that module."""
+RELEASE = "old" if IS_OLD else "new"
 DELAY_S = 40
-"""The delay of tasks, retries and timers. It is long enough for the processes of 0.3 to stop first."""
+"""The delay of tasks, retries and timers. It is long enough for the old processes to stop first."""
 LATE_RETRY = RetryPolicy(attempts=2, first_s=DELAY_S, max_s=DELAY_S, jitter=False)
 PHOTO = bytes(range(251)) * 4500
 """A payload that is large enough to be stored in two parts."""
 
 shop = Service("shop")
+cams = Service("cams")
 
 
 def record(text: str) -> str:
@@ -34,6 +35,11 @@ async def block_if_old() -> None:
 
 @shop.task(name="echo")
 async def echo(text: str) -> str:
+    return record(text)
+
+
+@cams.task(name="greet")
+async def greet(text: str) -> str:
     return record(text)
 
 

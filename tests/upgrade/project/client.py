@@ -73,6 +73,17 @@ async def queue_work() -> None:
     await asyncio.to_thread((shout.s("Celery chain") | note.s()).delay)
 
 
+async def fill_backlog() -> dict[str, str]:
+    """Submit work at an offline site, and return the IDs."""
+    task = await app.echo.submit("backlog task")
+    file = await app.reverse.submit(photo())
+    flow = await chain(gather([app.echo.call("left"), app.echo.call("right")], into=app.join), app.echo).submit()
+    await shop.publish("shop.paid", "backlog event")
+    for item in ("first", "second"):
+        await Cart.ref("backlog").tell(Cart.add, item)
+    return {"task": task.id, "file": file.id, "flow": flow.id}
+
+
 # -- single operations
 
 
@@ -122,7 +133,7 @@ async def paused_schedules() -> list[str]:
 
 
 async def main(function: str, arguments: str = "[]") -> None:
-    async with shop:
+    async with shop, app.cams:
         result = await globals()[function](*json.loads(arguments))
     json.dump(result, sys.stdout)
 
