@@ -62,7 +62,9 @@ VIOLATIONS: dict[checks.Check, list[Entry]] = {
     checks.due_times_create_one_task: [Ticked("hub", HEALED_AT, "first"), Ticked("hub", HEALED_AT, "second")],
     checks.rollbacks_create_no_task: [confirmed("rollback"), ran("rollback", "in_loop")],
     checks.delays_are_respected: [confirmed("delayed"), succeeded("delayed"), ran("delayed", "in_loop", since=1)],
+    checks.sleeps_are_respected: [ran("waits", "waiting", since=10, until=11)],
     checks.at_once_is_respected: OVERLAP,
+    checks.devices_are_not_overcommitted: [replace(run, task="on_device") for run in OVERLAP],
     checks.actor_messages_take_effect_once: [Committed("a", "actor", 1), Committed("a", "actor", 2)],
     checks.actor_messages_keep_their_order: [
         confirmed("tells"),

@@ -6,16 +6,40 @@ center also runs `site`, for offloading. Every task records its runs in the ledg
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from itertools import batched
 from pathlib import Path
 from uuid import uuid4
 
 import anyio
 from sqlalchemy import MetaData, create_engine
 
-from bench.soak.ledger import DELAY_S, TICK_S, VARIABLE, Committed, Confirmed, Ran, Ticked, content, digest, record
-from fogactors import Context, Durable, Event, File, RetryPolicy, Service, TaskFailure, release_file, use
+from bench.soak.ledger import (
+    DELAY_S,
+    FILE_BYTES,
+    TICK_S,
+    VARIABLE,
+    Committed,
+    Confirmed,
+    Ran,
+    Ticked,
+    content,
+    digest,
+    record,
+)
+from fogactors import (
+    Context,
+    Durable,
+    Event,
+    File,
+    RetryPolicy,
+    Service,
+    TaskFailure,
+    current_devices,
+    release_file,
+    use,
+)
 from fogactors.contrib.mqtt import MqttSource
 from fogactors.contrib.sqlalchemy import Outbox
 
@@ -24,6 +48,8 @@ FOLDER = Path(os.environ[VARIABLE]).parent
 RETRY = RetryPolicy(attempts=30, first_s=1, max_s=10)
 """Enough attempts to outlast any fault, such as a full disk."""
 KEY_LIFETIME_S = 300
+SIGNAL_TIMEOUT_S = 1800
+STREAM_ITEMS = 5
 MODEL_S = 0.02 if MACHINE == "center" else 0.3
 """The run time of the offloadable tasks. The center is faster, so offloading pays off."""
 
@@ -85,8 +111,34 @@ def exclusive(op: str, key: str, file: File) -> File:
     return reverse(file)
 
 
+async def now() -> float:
+    return time.time()
+
+
 async def paced(op: str) -> bytes:
     note(op, "paced")
+    return content(op)
+
+
+async def streamed(op: str, ctx: Context = Context()) -> AsyncIterator[bytes]:
+    """Yield the data in parts. The first attempt fails after a wrong part, which readers must discard."""
+    if ctx.attempt == 1:
+        yield b"discarded"
+        raise PlannedError
+    data = content(op, FILE_BYTES)
+    for part in batched(data, FILE_BYTES // STREAM_ITEMS, strict=True):
+        yield bytes(part)
+        await anyio.sleep(0.05)
+
+
+def in_batch(op: list[str]) -> list[bytes]:
+    return [content(each) for each in op]
+
+
+def on_device(op: str) -> bytes:
+    [device] = current_devices()
+    with recorded(op, "on_device", device.name):
+        time.sleep(0.05)
     return content(op)
 
 
@@ -118,7 +170,7 @@ async def handle(event: Event[tuple[str, bytes]]) -> None:
 
 
 class Features:
-    """A service with tasks, limits, a remote function, an event handler, a schedule and durable actors."""
+    """A service with every kind of task, a remote function, an event handler, a schedule and durable actors."""
 
     def __init__(self, name: str) -> None:
         service = self.service = Service(name)
@@ -128,12 +180,24 @@ class Features:
         self.stepped = service.task(name="stepped", retry=RETRY)(stepped)
         self.exclusive = service.task(name="exclusive", retry=RETRY, process=True, at_once=1, per="key")(exclusive)
         self.paced = service.task(name="paced", retry=RETRY, rate="20/s")(paced)
+        self.streamed = service.task(name="streamed", retry=RETRY)(streamed)
+        self.in_batch = service.task(name="in_batch", retry=RETRY, batch=8, within_s=0.5)(in_batch)
+        self.on_device = service.task(name="on_device", retry=RETRY, needs={"npu": 1})(on_device)
         self.concatenate = service.task(name="concatenate", retry=RETRY)(concatenate)
         self.broken = service.task(name="broken")(broken)
         self.reply = service.rpc(name="reply")(reply)
         self.event_type = f"{name}.data.sent"
         service.on(self.event_type, group=name)(handle)
         features = self
+
+        @service.task(name="waiting", retry=RETRY)
+        async def waiting(op: str, ctx: Context = Context()) -> bytes:
+            """Return the signal's value followed by the child's result."""
+            since = await ctx.step("start", now)
+            await ctx.sleep("pause", DELAY_S)
+            record(Ran(op, "waiting", MACHINE, since))
+            signaled = await ctx.wait_for("data", bytes, timeout=SIGNAL_TIMEOUT_S)
+            return signaled + await ctx.run("child", features.in_thread.call(op))
 
         # A turn can run twice, so it reports through a task, which is published only if the turn commits.
         commit = service.task(name="report_commit", retry=RETRY)(report_commit)
@@ -174,6 +238,7 @@ class Features:
         async def tick(ctx: Context = Context()) -> None:
             record(Ticked(f"{name} at {MACHINE}", round(ctx.due.timestamp()), ctx.id))
 
+        self.waiting = waiting
         self.Counter = Counter
         self.Workflow = Workflow
 

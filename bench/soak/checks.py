@@ -13,6 +13,7 @@ from statistics import quantiles
 from bench.soak.ledger import (
     DELAY_S,
     FILE_BYTES,
+    INLINE_BYTES,
     TICK_S,
     Committed,
     Confirmed,
@@ -62,7 +63,11 @@ def _file_twice(op: str) -> str:
 RESULTS: dict[str, Callable[[str], str]] = {
     **dict.fromkeys(("task", "steps", "delayed", "keyed", "cancelled", "call", "transaction"), _data),
     **dict.fromkeys(("file", "limited", "sent_to_site", "offloaded", "frame"), _reversed_file),
+    **dict.fromkeys(("batched", "device"), _data),
     "flow": _file_twice,
+    "stream": _file,
+    "inline_file": lambda op: digest(content(op, INLINE_BYTES)[::-1]),
+    "waits": lambda op: digest(content(op, INLINE_BYTES) + content(op)),
 }
 """The digest of the result, by kind of operation."""
 STATES = {
@@ -129,15 +134,32 @@ def delays_are_respected(ledger: Ledger) -> Iterator[str]:
             yield f"{run.op} ran after {run.since - submitted[run.op]:.3f} s"
 
 
+def sleeps_are_respected(ledger: Ledger) -> Iterator[str]:
+    for run in ledger[Ran]:
+        if run.task == "waiting" and run.at < run.since + DELAY_S - CLOCK_ERROR_S:
+            yield f"{run.op} slept for {run.at - run.since:.3f} s"
+
+
 def at_once_is_respected(ledger: Ledger) -> Iterator[str]:
+    for first, second in _overlaps(ledger, "exclusive"):
+        if not _may_have_lost_permit(ledger, first):
+            yield f"{first.op} overlaps {second.op} at {first.machine}"
+
+
+def devices_are_not_overcommitted(ledger: Ledger) -> Iterator[str]:
+    return (f"{first.op} and {second.op} shared {first.value}" for first, second in _overlaps(ledger, "on_device"))
+
+
+def _overlaps(ledger: Ledger, task: str) -> Iterator[tuple[Ran, Ran]]:
+    """Yield the consecutive runs of a task that overlap, and have the same machine and value."""
     runs: dict[Hashable, list[Ran]] = defaultdict(list)
     for run in ledger[Ran]:
-        if run.task == "exclusive":
+        if run.task == task:
             runs[run.machine, run.value].append(run)
     for same_key in runs.values():
         for first, second in pairwise(sorted(same_key, key=lambda run: run.since)):
-            if second.since < first.at and not _may_have_lost_permit(ledger, first):
-                yield f"{first.op} overlaps {second.op} at {first.machine}"
+            if second.since < first.at:
+                yield first, second
 
 
 def _may_have_lost_permit(ledger: Ledger, run: Ran) -> bool:
@@ -252,7 +274,9 @@ SAFETY: tuple[Check, ...] = (
     due_times_create_one_task,
     rollbacks_create_no_task,
     delays_are_respected,
+    sleeps_are_respected,
     at_once_is_respected,
+    devices_are_not_overcommitted,
     actor_messages_take_effect_once,
     actor_messages_keep_their_order,
     actor_replies_are_correct,

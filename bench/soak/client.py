@@ -28,11 +28,23 @@ from sqlalchemy.orm import Session
 
 from bench.soak import app, celery_app
 from bench.soak.app import MACHINE, Features
-from bench.soak.ledger import DELAY_S, FILE_BYTES, Confirmed, Finished, Rejected, Unexpected, content, digest, record
-from fogactors import File, chain, errors, gather
+from bench.soak.ledger import (
+    DELAY_S,
+    FILE_BYTES,
+    INLINE_BYTES,
+    Confirmed,
+    Finished,
+    Rejected,
+    Unexpected,
+    content,
+    digest,
+    record,
+)
+from fogactors import File, StreamRestart, chain, errors, gather
 from fogactors.tasks.run.garbage import trim_heap
 
 SITES = ("north", "south")
+OWN = app.local if MACHINE in SITES else app.central
 RESULT_TIMEOUT_S = 900
 IN_FLIGHT = 60
 """The number of concurrent operations that saturates the system, even though many spend most of their time waiting."""
@@ -90,11 +102,11 @@ class Operation:
     async def _finish(self, handle: Any, returns: Any = None) -> None:
         """Record that a task or a flow is confirmed, and then record its outcome."""
         self._confirm()
-        await self._read_outcome(handle, returns)
+        await self._read_outcome(lambda: _read_result(handle, returns))
 
-    async def _read_outcome(self, handle: Any, returns: Any = None) -> None:
+    async def _read_outcome(self, read: Callable[[], Awaitable[bytes]]) -> None:
         try:
-            data = await _retry(lambda: _read_result(handle, returns))
+            data = await _retry(read)
         except (errors.TaskError, errors.PayloadLost) as error:
             record(Finished(self.op, type(error).__name__, str(error)))
         else:
@@ -108,6 +120,16 @@ class Operation:
 
     async def file(self) -> None:
         await self._finish(await self._with_priority(self.target.in_process).submit(self.op, self._file()))
+
+    async def inline_file(self) -> None:
+        file = File.from_bytes(content(self.op, INLINE_BYTES), "data.bin")
+        await self._finish(await self.target.in_process.submit(self.op, file))
+
+    async def batched(self) -> None:
+        await self._finish(await self.target.in_batch.submit(self.op))
+
+    async def device(self) -> None:
+        await self._finish(await self._with_priority(self.target.on_device).submit(self.op))
 
     async def steps(self) -> None:
         await self._finish(await self.target.stepped.submit(self.op))
@@ -136,7 +158,7 @@ class Operation:
         handle = await self.target.in_loop.options(delay_s=CANCELLABLE_S).submit(self.op)
         self._confirm()
         await _retry(handle.cancel)
-        await self._read_outcome(handle)
+        await self._read_outcome(lambda: _read_result(handle, None))
 
     async def replayed(self) -> None:
         """Submit a task that fails, and remove the cause. The operator replays its dead letter later."""
@@ -168,6 +190,21 @@ class Operation:
     async def workflow(self) -> None:
         await self.target.Workflow.ref(self.op).tell(self.target.Workflow.begin, self._file())
         self._confirm()
+
+    # -- operations on the machine's own service, because signals and streams do not cross an uplink
+
+    async def waits(self) -> None:
+        handle = await OWN.waiting.submit(self.op)
+        self._confirm()
+        await anyio.sleep(self.rng.choice([0, 2 * DELAY_S]))  # The signal arrives before or during the wait.
+        with suppress(errors.SignalRejected):  # An attempt whose reply was lost may have delivered the signal.
+            await _retry(lambda: handle.signal("data", content(self.op, INLINE_BYTES)))
+        await self._read_outcome(lambda: _read_result(handle, None))
+
+    async def stream(self) -> None:
+        handle = await OWN.streamed.submit(self.op)
+        self._confirm()
+        await self._read_outcome(lambda: _read_stream(handle))
 
     # -- operations at the center
 
@@ -219,6 +256,11 @@ COMMON = {
     "ask": 4,
     "steps": 3,
     "keyed": 3,
+    "batched": 6,
+    "device": 3,
+    "waits": 3,
+    "stream": 3,
+    "inline_file": 2,
     "delayed": 2,
     "flow": 2,
     "workflow": 2,
@@ -235,6 +277,13 @@ async def _read_result(handle: Any, returns: Any) -> bytes:
     if isinstance(result, File):
         return result.readonly_path.read_bytes()
     return result
+
+
+async def _read_stream(handle: Any) -> bytes:
+    data = b""
+    async for item in handle.stream(timeout=RESULT_TIMEOUT_S):
+        data = b"" if isinstance(item, StreamRestart) else data + item.value
+    return data
 
 
 async def _retry(action: Callable[[], Awaitable[Any]]) -> Any:

@@ -21,6 +21,8 @@ VARIABLE = "SOAK_LEDGER"
 SIZES = (100,) * 90 + (4_000,) * 9 + (60_000,)
 """The distribution of result sizes, in bytes. The largest size becomes a payload."""
 FILE_BYTES = 10_000
+INLINE_BYTES = 1000
+"""The size of a file that travels in its message."""
 TICK_S = 5
 DELAY_S = 3
 

@@ -44,7 +44,7 @@ SETTINGS = {
 HUB = "bench.soak.app:hub"
 SITE = "bench.soak.app:site"
 CELERY = ("--celery", "bench.soak.celery_app")
-CENTER_SIZE = ("--cpu", "4", "--concurrency", "32", "--processes", "2")
+CENTER_SIZE = ("--cpu", "4", "--concurrency", "32", "--processes", "2", "--provides", "npu=center-a,center-b")
 BROKER_CONFIG = (ROOT / "images/rabbitmq/advanced.config").read_text()
 """The settings of our broker image."""
 BROKER_COMPACTION = {
@@ -280,7 +280,7 @@ async def _start_site(deployment: Deployment, folder: Path, stack: AsyncExitStac
     (folder / "token").touch(mode=0o600)
     (folder / "token").write_text(token)
     options = ("--data", "disk/data", "--releases", "disk/releases", "--listen", machine.services.address)
-    options += ("--join", "token", "--cpu", "2", "--label", "sensors")
+    options += ("--join", "token", "--cpu", "2", "--label", "sensors", "--provides", f"npu={name}")
     await deployment.add_program(name, machine, "up", "site_app:site", *options, ready="worker-site is up")
 
 
