@@ -38,6 +38,7 @@ from fogactors.runtime.config.check import check
 from fogactors.runtime.config.load import setting_error
 from fogactors.runtime.config.settings import DEFAULT_FILE, Settings, load, updated
 from fogactors.runtime.workers.parent import EXIT_MARGIN_S
+from fogactors.store.format import FORMAT
 
 OVERRIDE_FILE: Final = "stack.override.yml"
 
@@ -109,7 +110,7 @@ class Project:
             "FOG_VERSION": version,
         }
         documents = tuple(self._with_versioned_files(document, {}, files) for document in bundled.documents)
-        return Release(self.name, documents, variables, self._application(image, variables, files)), files
+        return Release(self.name, documents, variables, self._application(image, variables, files), FORMAT), files
 
     def check(self, docker: Docker, release: Release) -> None:
         """Raise `ConfigError` if Docker or a service would reject the release."""

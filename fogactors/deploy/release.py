@@ -59,12 +59,14 @@ class Release(Struct, frozen=True):
         name: The name of the stack.
         documents: The bundled stack files.
         variables: The variables in those files, except for the application's. They include no passwords.
+        format: The format of the store. Processes that have different formats cannot run alongside each other.
     """
 
     name: str
     documents: tuple[Document, ...]
     variables: dict[str, str]
     application: ApplicationVersion
+    format: int = 1
 
     def stack(self, replicas: Mapping[str, int] | None = None) -> Stack:
         """Return the stack. `replicas` are the counts for services whose override does not specify one."""

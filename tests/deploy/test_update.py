@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fogactors.deploy import servers
+from fogactors.deploy import project, servers
 from tests.deploy.swarm import NO_NODE, write
 from tests.deploy.test_inside import NODES, QUEUES, STATUS
 from tests.support.errors import Mentions
@@ -150,6 +150,13 @@ def test_new_cookie_is_rejected_while_brokers_run(fog, deployed):
     fog("secrets", "--renew", "RABBITMQ_ERLANG_COOKIE")
     code, _, err = fog("up", "--all-at-once")
     assert (code, err) == (2, Mentions("fog_erlang_cookie_", "fogactors deploy down"))
+    assert not deployed.changed_anything
+
+
+def test_new_format_is_rejected_while_the_stack_runs(fog, deployed, monkeypatch):
+    monkeypatch.setattr(project, "FORMAT", project.FORMAT + 1)
+    code, _, err = fog("up")
+    assert (code, err) == (2, Mentions("another format", "fogactors deploy down"))
     assert not deployed.changed_anything
 
 

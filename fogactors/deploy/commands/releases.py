@@ -134,6 +134,11 @@ def up(
         )
         rollout.check()
         earlier = read_history(client, stack) or ReleaseHistory(release)
+        if rollout.deployed and earlier.current.format != release.format:
+            raise ConfigError(
+                "the stack runs a version of fogactors with another format, so it has no rolling upgrade; run "
+                "`fogactors deploy backup` and `fogactors deploy down`, which keeps the volumes, and then `up` again"
+            )
         check_restore(backup, earlier, plan, is_confirmed=yes)
         commit = checked_out_commit()
         older = list(downgrades(earlier, release, commit))
