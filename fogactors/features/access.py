@@ -13,7 +13,7 @@ from fogactors.features.schedules.store import SCHEDULE_GRANTS
 from fogactors.features.steps.store import STEP_GRANTS
 from fogactors.features.streams.store import STREAM_GRANTS
 from fogactors.payloads.index import PAYLOAD_GRANTS
-from fogactors.wire.access import EXECUTORS, GRANTS, AccessRole, User
+from fogactors.wire.access import GRANTS, AccessRole, User
 
 REDIS_GRANTS: Final = (
     INSPECTION_GRANTS,
@@ -30,15 +30,13 @@ REDIS_GRANTS: Final = (
 """The Redis permissions that the features add to those in `fogactors.wire.access`."""
 _CONNECT: Final = "+ping +select +time +client|setname"
 _REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
-_READ_FORMAT: Final = "~fog:format +get"  # Every process checks the format of the store at startup.
-_RAISE_FORMAT_ROLES: Final = (*EXECUTORS, "dlq-reaper", "task-submitter", "operator")
+_FORMAT: Final = ("~fog:format +get +setnx", "~fog:beats +smembers", "~fog:beat:* +mget")
+"""The permissions with which every process checks and raises the format of the store. See `fogactors.store.format`."""
 
 
 def redis_selectors(role: AccessRole) -> list[str]:
     """Return a role's ACL selectors."""
     selectors = list(GRANTS[role].redis)
-    if role in _RAISE_FORMAT_ROLES:
-        selectors.append("~fog:format +setnx")
     for grants in REDIS_GRANTS:
         for roles, added in grants.items():
             if role in roles:
@@ -49,7 +47,7 @@ def redis_selectors(role: AccessRole) -> list[str]:
 def redis_rules(user: User) -> str:
     """Return a user's Redis ACL rules, without the user name."""
     granted = (selector for role in user.roles for selector in redis_selectors(role))
-    selectors = dict.fromkeys(f"({selector})" for selector in (_REPLICATE, _READ_FORMAT, *granted))
+    selectors = dict.fromkeys(f"({selector})" for selector in (_REPLICATE, *_FORMAT, *granted))
     return " ".join((f"on #{user.sha256} clearselectors resetkeys resetchannels nocommands", _CONNECT, *selectors))
 
 

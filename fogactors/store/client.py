@@ -13,8 +13,8 @@ from fogactors.store.breaker import within
 from fogactors.store.budget import BudgetStore
 from fogactors.store.clock import Clock
 from fogactors.store.damage import DamageStore
-from fogactors.store.format import FormatOperations
 from fogactors.store.groups import GroupOperations
+from fogactors.store.heartbeats import HeartbeatOperations
 from fogactors.store.history import HistoryStore
 from fogactors.store.holds import HoldStore
 from fogactors.store.idempotency import IdempotencyOperations
@@ -28,10 +28,11 @@ from fogactors.store.statuses import StatusStore
 from fogactors.store.transport import Notifications, Operations, Transport
 from fogactors.util.entropy import jittered
 from fogactors.wire.calls import BAD_VALUE
+lazy from fogactors.store.format import raise_format
 
 
 class Store(
-    ResultOperations, AttemptOperations, IdempotencyOperations, LeaseOperations, GroupOperations, FormatOperations
+    ResultOperations, AttemptOperations, IdempotencyOperations, LeaseOperations, GroupOperations, HeartbeatOperations
 ):
     """A client for Redis or the embedded store. Create one with `fogactors.store.connect.create_store`.
 
@@ -77,7 +78,8 @@ class Store(
         Args:
             timeout: The timeout in seconds.
             runs_scripts: Whether the user must have permission to run scripts.
-            sends_values: Whether the caller sends an application's values, and therefore needs `raise_format`.
+            sends_values: Whether the caller sends an application's values, and therefore needs `raise_format`. That
+                adds a round trip to every call.
 
         Raises:
             StoreUnsupported: The server's version, mode, configuration or format is not supported.
@@ -86,7 +88,7 @@ class Store(
         time = await within(timeout, self.transport.check("connect to the store", runs_scripts=runs_scripts))
         self.transport.adjust_clock(time, asked)
         if sends_values:
-            await within(timeout, self.raise_format())
+            await within(timeout, raise_format(self))
 
     async def close(self) -> None:
         """Disconnect and stop all subscriptions. Further operations raise `StoreUnavailable`."""

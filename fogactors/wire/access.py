@@ -201,7 +201,7 @@ _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
     # run FLUSHALL or CONFIG, or define users.
     "~* +del +exists +keys +memory|usage +persist +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
-    "~* +hdel +hexists +hget +hgetall +hincrby +hkeys +hlen +hmget +hset +hsetnx +hscan",
+    "~* +hdel +hexists +hget +hgetall +hincrby +hkeys +hlen +hmget +hset +hsetnx +hscan +setnx",
     "~* +lindex +llen +lpop +lpush +lrange +ltrim +rpush +sadd +scard +sismember +smembers +srem",
     "~* +xadd +xlen +xrange +xtrim",
     "~* +zadd +zcard +zcount +zpopmin +zrange +zrank +zrem +zremrangebyrank +zremrangebyscore +zscan +zscore",
@@ -300,7 +300,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
-        redis=(*_SUBMITTER.redis, _PLACEMENTS, _READ_SITES, "~fog:beat:* +mget", "~fog:beats +smembers"),
+        redis=(*_SUBMITTER.redis, _PLACEMENTS, _READ_SITES),
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(

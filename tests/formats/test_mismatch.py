@@ -62,6 +62,14 @@ async def test_upgraded_data_directory_is_rejected_by_the_old_version(tmp_path: 
             pass
 
 
+async def test_old_data_directory_is_not_backed_up(tmp_path: Path):
+    with journal_format(6):
+        async with Journal.open(tmp_path):
+            pass
+    with raises(ConfigError, "create the backup with that version"):
+        files.copy(tmp_path, tmp_path / "backup")
+
+
 @pytest.mark.virtual_time
 async def test_task_with_unknown_schema_name_is_dead_lettered_intact():
     shop = Service("shop")

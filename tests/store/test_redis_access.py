@@ -30,6 +30,7 @@ from fogactors.payloads.references import Reference
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING, AttemptStart, Lease, Store, done_channel
 from fogactors.store.budget import FlowBackpressure
+from fogactors.store.format import raise_format
 from fogactors.store.statuses import StatusUpdate
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import DeadLetterUpdate, TaskResult
@@ -52,7 +53,7 @@ NODE = "rabbit@rabbitmq1"
 EVENTS = "fog:cluster:events"
 INCARNATION = incarnation_key(NODE)
 
-BEATS = {"beat", "beats", "check_writable"}
+BEATS = {"beat", "check_writable"}
 ENDS = {"record", "result", "notify_done", "flow"}
 LETTERS = {"position", "mark", "get", "scan"}
 REAPS = LETTERS | {"apply", "sweep", "due_flows"}
@@ -75,7 +76,7 @@ MAY = {
     "node-sentinel": BEATS | CLUSTER,
     "heartbeat": BEATS,
     "submitter": SUBMITS,
-    "task-submitter": SUBMITS | {"beats"},
+    "task-submitter": SUBMITS,
     "task-worker": BEATS | RUNS | {"cancel", "listen_done", "finished"},
     "event-publisher": set(),
     "event-subscriber": {"claim_event"},
@@ -88,6 +89,8 @@ MAY = {
 }
 WORKERS, READERS = ("tier-executor", "task-worker"), ("operator", "admin", "redis-admin")
 for operation, roles in {
+    "beats": ACCESS_ROLES,
+    "raise_format": ACCESS_ROLES,
     "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter", "site-gateway"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),
     "history_read": (*READERS, "metrics-sink"),
@@ -218,6 +221,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "check_writable": store.check_writable,
         "beat": lambda: anyio.to_thread.run_sync(write_beat, store, BEAT, 1),
         "beats": store.heartbeats,
+        "raise_format": lambda: raise_format(store),
     }
 
 

@@ -202,7 +202,8 @@ def copy(folder: Path, target: Path) -> int:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(copied)) as new:
-            _check_version(old, source)
+            if _check_version(old, source) != VERSION:  # The copy must stay usable for a rollback.
+                raise ConfigError("an older version of fogactors wrote it; create the backup with that version")
             log = read_redo_log(source)  # If the log is applied in the meantime, the backup includes its changes.
             old.backup(new)
             _verify(new)
