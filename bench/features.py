@@ -20,6 +20,7 @@ import json
 import os
 import statistics
 import subprocess
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -111,6 +112,7 @@ def flows_round(variables: dict[str, str]) -> dict[str, Figures]:
         with_library = variables | {"BENCH_LIBRARY": library}
         with worker(Rival(library, "", command, "", 0, program=str(THEIR_PYTHON)), with_library):
             time.sleep(WORKER_START_S)
+            print(f"Running the flows of {library}", file=sys.stderr)
             client = [THEIR_PYTHON, "features_app.py"]
             output = subprocess.check_output(client, cwd=HERE / "rivals", env=with_library, timeout=DEADLINE_S)
         for shape, rate in json.loads(output).items():
