@@ -534,6 +534,11 @@ LIMITS = {
             "`ConfigError` is raised.",
         ),
         Limit(
+            "A `File` in a message",
+            size(source("payloads.references:MAX_INLINE_BYTES")),
+            "It becomes a payload.",
+        ),
+        Limit(
             "Name of a `File`", size(source("payloads.references:MAX_NAME_BYTES")), "Only the end of the name is kept."
         ),
     ],

@@ -188,7 +188,7 @@ async def task(monitor: Monitor, query: Query) -> Values:
     return {
         "id": id_,
         "task": row,
-        "downloads": downloads_of(row),
+        "downloads": downloads_of(row) if letter else await _without_inline(monitor, downloads_of(row)),
         "activity": activity,
         "steps": status.steps if status else (),
         "wait_note": status.note if status and status.state == "waiting" else "",
@@ -208,15 +208,19 @@ async def task(monitor: Monitor, query: Query) -> Values:
 def downloads_of(task: Row | None) -> list[Reference]:
     """Return the files and binary values of a task that `[console] hide` has left visible.
 
-    A large JSON value is not offered, because it may contain hidden keys. An inline file is in the task's message,
-    which the console can read only from a dead letter.
+    A large JSON value is not offered, because it may contain hidden keys.
     """
     if task is None:
         return []
-    arguments, results = (find_references(f"{task[key]}".encode(errors="replace")) for key in ("args", "value"))
-    if task["state"] not in FAILURES:
-        arguments = [it for it in arguments if it.kind != "file" or it.size > MAX_INLINE_BYTES]
-    return [reference for reference in dict.fromkeys(arguments + results) if reference.kind != "json"]
+    text = f"{task['args']} {task['value']}"
+    return [reference for reference in find_references(text.encode(errors="replace")) if reference.kind != "json"]
+
+
+async def _without_inline(monitor: Monitor, references: list[Reference]) -> list[Reference]:
+    """Omit the small files that are not payloads. The console cannot read them from a queued message."""
+    with anyio.move_on_after(STORE_S), suppress(StoreError):
+        return [it for it in references if it.size > MAX_INLINE_BYTES or await monitor.payloads.index.find(it.id)]
+    return references
 
 
 async def inline_content(monitor: Monitor, task_id: str, reference: Reference) -> bytes | None:

@@ -1,5 +1,6 @@
 """The `File` type, for arguments and results that are streamed."""
 
+import io
 import os
 import shutil
 import stat
@@ -7,9 +8,8 @@ import tempfile
 import threading
 import weakref
 from contextlib import suppress
-from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple, Self
+from typing import Any, BinaryIO, Final, NamedTuple, Self, cast
 
 from msgspec import Raw
 
@@ -17,6 +17,7 @@ from fogactors.errors import PayloadLost
 from fogactors.payloads.cache import Pin, content_id, converting_disk_errors, file_stamp, has_content, local_cache, seal
 from fogactors.payloads.private import ATTEMPTS, DirectoryFinder, PrivateDirectory
 from fogactors.payloads.references import MAX_INLINE_BYTES, Reference, parse_inline, safe_name
+from fogactors.wire.calls import is_inlining
 
 CHANGED: Final = "was changed after its File was created; close or flush the file first, and then create the File"
 _MAX_ENTRY_FILES: Final = 16
@@ -24,15 +25,20 @@ _MAX_ENTRY_FILES: Final = 16
 _BACKDATE_S: Final = 2
 """The seconds by which a private copy is backdated, so that even an immediate edit changes its stamp."""
 
-is_inlining: Final = ContextVar("fogactors inlining", default=False)
-"""Whether small files are encoded with their content, instead of as references to payloads."""
-
 
 class _Copy(NamedTuple):
     """A file that has had a payload's content, and the stamp that it had at that time."""
 
     path: Path
     stamp: bytes
+
+
+class _Spool(tempfile.SpooledTemporaryFile[bytes]):
+    """A stream in memory. Unlike `BytesIO`, it moves to a file if a subprocess or a library needs a descriptor."""
+
+    @property
+    def mode(self) -> str:
+        return "rb"  # `GzipFile` would otherwise open the stream for writing.
 
 
 class File:
@@ -181,10 +187,10 @@ class File:
 
     @property
     def readonly_path(self) -> Path:
-        """A path like `path` that needs no copy, for large inputs such as models.
+        """A path like `path` that needs no copy of a large input, such as a model.
 
-        The path is a private link to data that other tasks share, so you must not write to the file. It has no write
-        permission, but that does not stop a process that runs as root.
+        The path may be a private link to data that other tasks share, so you must not write to the file. A link has no
+        write permission, but that does not stop a process that runs as root.
         """
         if self._source is not None or self._content is not None or self._existing_copy():
             return self.path
@@ -208,14 +214,7 @@ class File:
             A binary stream, which the caller must close.
         """
         content = self._current()
-        if isinstance(content, Path):
-            return content.open("rb")
-        # Unlike `BytesIO`, an anonymous file has a descriptor, which subprocesses and some libraries need.
-        root = local_cache().root
-        with converting_disk_errors(root), tempfile.TemporaryFile(dir=root) as anonymous:
-            anonymous.write(content)
-            anonymous.seek(0)
-            return os.fdopen(os.dup(anonymous.fileno()), "rb")
+        return content.open("rb") if isinstance(content, Path) else _open_in_memory(content)
 
     def save(self, destination: str | os.PathLike[str]) -> Path:
         """Copy the file, replacing any existing file atomically. In async code, save a large file in a thread.
@@ -360,6 +359,13 @@ class File:
     @classmethod
     def __get_pydantic_core_schema__(cls, *_: object) -> dict[str, Any]:
         return {"type": "function-plain", "function": {"type": "no-info", "function": cls._from_wire}}
+
+
+def _open_in_memory(content: bytes) -> BinaryIO:
+    spool = _Spool(buffering=0)
+    spool.write(content)
+    spool.seek(0)
+    return io.BufferedReader(cast("io.RawIOBase", spool))
 
 
 def _reference_to(content: bytes | Path, name: str) -> Reference:

@@ -14,7 +14,7 @@ from typing import Any, Final, Union, cast, get_args, get_origin
 from msgspec import Raw, json
 
 from fogactors.payloads.cache import Pin, local_cache
-from fogactors.payloads.file import File, is_inlining
+from fogactors.payloads.file import File
 from fogactors.payloads.references import (
     Reference,
     find_inline_files,
@@ -26,7 +26,7 @@ from fogactors.payloads.references import (
 )
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array
 from fogactors.wire.binary import join_json, split_json
-from fogactors.wire.calls import from_json, to_json
+from fogactors.wire.calls import from_json, is_inlining, to_json
 from fogactors.wire.notes import migrate_marks
 from fogactors.wire.signatures import Arguments, Decoder
 from fogactors.wire.values import Codec, codec_for
@@ -154,7 +154,7 @@ def _encode_argument(codec: Codec, name: str, value: Any) -> bytes:
 
 
 def detach_files(raw: Raw) -> Raw:
-    """Replace inline files with references, for a message that waits in the store's memory. Raises `StoreFull`."""
+    """Replace inline files with references, because a flow or an actor's turn has a size limit. Raises `StoreFull`."""
     if not has_attachments(raw):
         return raw
     return pinned(substitute_inline(raw, lambda inline: to_json(from_json(inline, File))))

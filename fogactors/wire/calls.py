@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from copy import copy
 from dataclasses import fields, is_dataclass
 from io import BytesIO, IOBase
@@ -21,7 +22,7 @@ from fogactors.wire.advice import orm_advice
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array, is_scalar
 from fogactors.wire.exceptions import safe_str
 from fogactors.wire.models import adapter_of, is_pydantic
-from fogactors.wire.notes import keep_references, with_references
+from fogactors.wire.notes import keep_references, with_references, without_contents
 from fogactors.wire.records import is_model, set_field
 
 BAD_VALUE: Final = (TypeError, ValueError, OverflowError, RecursionError)
@@ -32,6 +33,9 @@ JSON_TYPES: Final = (
     "use built-in types, dataclasses, TypedDicts, msgspec structs, pydantic models, pathlib.Path, NumPy arrays or "
     "fogactors.File, and convert others in the function"
 )
+
+is_inlining: Final = ContextVar("fogactors inlining", default=False)
+"""Whether a small `File` is encoded with its content, instead of as a reference to a payload in the cache."""
 
 
 # -- values ------------------------------------------------------------------------------------------------------------
@@ -79,7 +83,9 @@ def fingerprint(value: Any) -> str:
     Raises:
         BAD_VALUE: The value is not JSON serializable.
     """
-    return hashlib.sha256(with_references(_encode(_canonical(value)))).hexdigest()[:32]
+    with is_inlining.set(True):  # A file that is only hashed must not enter the cache.
+        raw = with_references(_encode(_canonical(value)))
+    return hashlib.sha256(without_contents(raw)).hexdigest()[:32]
 
 
 def _canonical(value: Any) -> Any:

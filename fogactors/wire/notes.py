@@ -61,7 +61,7 @@ def with_references(raw: bytes) -> bytes:
 
 
 def without_notes(raw: bytes, *, keeps_files: bool = False) -> bytes:
-    """Return plain JSON. If there is nothing to remove, return the same object."""
+    """Return plain JSON, which has the contents of inline files only with `keeps_files`."""
     if not keeps_files:
         raw = without_contents(raw)
     if _PREFIX in raw:

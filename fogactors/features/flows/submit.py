@@ -283,7 +283,7 @@ def draft(planned: Planned, now: datetime) -> TaskMessage | None:
     return TaskMessage(
         id="",
         name=planned.call.task.name,
-        args=planned.call.args,
+        args=detach_files(planned.call.args),
         created=now,
         not_before=settings.not_before,
         wait_s=settings.delay_s,
@@ -303,7 +303,6 @@ def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
     task.traceparent = head.traceparent
     task.headers = head.headers
     task.is_optional = node.error_slot != END
-    task.args = detach_files(task.args)
     body = encode(task)
     if len(body) > MAX_STEP_BYTES:
         envelope_bytes = len(body) - len(task.args)

@@ -2,9 +2,12 @@
 
 import asyncio
 import base64
+import gzip
+import io
 import os
 from dataclasses import dataclass
 
+import numpy as np
 import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -13,9 +16,11 @@ from msgspec import Raw
 
 from fogactors import Durable, File, TaskArgumentError, chain
 from fogactors.extend import from_untrusted_json
+from fogactors.features.actors import turn
 from fogactors.payloads.references import MAX_INLINE_BYTES, describe, iter_untrusted, safe_name
 from fogactors.tasks.history import records_of_task
-from fogactors.wire.calls import to_json
+from fogactors.wire.arrays import array_to_bytes
+from fogactors.wire.calls import fingerprint, to_json
 from fogactors.wire.notes import keep_notes
 from fogactors.wire.requests import request_fingerprint
 from fogactors.wire.secrets import Secrets
@@ -124,7 +129,7 @@ async def test_received_file_can_be_returned_with_its_edits(service):
 @pytest.mark.asyncio
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("sender", ["flow", "actor"])
-async def test_file_that_would_wait_in_the_store_is_a_payload(service, read, sender):
+async def test_file_of_a_flow_or_an_actor_is_a_payload(service, read, sender):
     call = read.options(delay_s=10).call(note())
 
     @service.actor
@@ -139,6 +144,21 @@ async def test_file_that_would_wait_in_the_store_is_a_payload(service, read, sen
         clear_cache()
         assert len(parts(fog)) == 1
         assert await handle.result(30) == CONTENT.hex()
+
+
+@pytest.mark.asyncio
+@pytest.mark.virtual_time
+async def test_files_of_a_flow_do_not_count_toward_its_actors_turn(service, read, monkeypatch):
+    monkeypatch.setattr(turn, "MAX_TURN_BYTES", MAX_INLINE_BYTES)
+
+    @service.actor
+    class Clerk(Durable):
+        async def send(self) -> str:
+            return await chain(read.call(File.from_bytes(bytes(MAX_INLINE_BYTES), "scan"))).submit()
+
+    async with service.testing():
+        flow = service.flow(await Clerk.ref("a").ask(Clerk.send))
+        assert await flow.result(30) == "00" * MAX_INLINE_BYTES
 
 
 @pytest.mark.asyncio
@@ -169,9 +189,22 @@ def test_fingerprint_equals_that_of_the_stored_file(read):
     assert request_fingerprint("read", read.call(note()).args) == request_fingerprint("read", stored)
 
 
+def test_key_of_a_file_needs_no_cache_and_equals_that_of_its_reference(cache):
+    key = fingerprint(note())
+    assert not list(cache.glob("?" * 32))
+    assert key == fingerprint(Raw(to_json(note())))
+
+
 def test_stream_has_a_descriptor():
     with note().open() as stream:
         assert os.read(stream.fileno(), 100) == CONTENT
+
+
+def test_libraries_can_read_the_stream():
+    with File.from_bytes(gzip.compress(CONTENT), "a.gz").open() as stream:
+        assert io.TextIOWrapper(gzip.GzipFile(fileobj=stream)).read() == CONTENT.decode()
+    with File.from_bytes(array_to_bytes(np.arange(5)), "a.npy").open() as stream:
+        assert np.load(stream).tolist() == [0, 1, 2, 3, 4]
 
 
 def test_corrupt_content_is_rejected(read):
