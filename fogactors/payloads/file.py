@@ -36,6 +36,16 @@ class _Copy(NamedTuple):
 class _Spool(tempfile.SpooledTemporaryFile[bytes]):
     """A stream in memory. Unlike `BytesIO`, it moves to a file if a subprocess or a library needs a descriptor."""
 
+    def __init__(self, file: File, content: bytes) -> None:
+        super().__init__(buffering=0)
+        self._source = file
+        self.write(content)
+        self.seek(0)
+
+    @property
+    def name(self) -> str:
+        return str(self._source.path)  # The stream of a larger file also has a readable path as its name.
+
     @property
     def mode(self) -> str:
         return "rb"  # `GzipFile` would otherwise open the stream for writing.
@@ -214,7 +224,9 @@ class File:
             A binary stream, which the caller must close.
         """
         content = self._current()
-        return content.open("rb") if isinstance(content, Path) else _open_in_memory(content)
+        if isinstance(content, Path):
+            return content.open("rb")
+        return io.BufferedReader(cast("io.RawIOBase", _Spool(self, content)))
 
     def save(self, destination: str | os.PathLike[str]) -> Path:
         """Copy the file, replacing any existing file atomically. In async code, save a large file in a thread.
@@ -359,13 +371,6 @@ class File:
     @classmethod
     def __get_pydantic_core_schema__(cls, *_: object) -> dict[str, Any]:
         return {"type": "function-plain", "function": {"type": "no-info", "function": cls._from_wire}}
-
-
-def _open_in_memory(content: bytes) -> BinaryIO:
-    spool = _Spool(buffering=0)
-    spool.write(content)
-    spool.seek(0)
-    return io.BufferedReader(cast("io.RawIOBase", spool))
 
 
 def _reference_to(content: bytes | Path, name: str) -> Reference:

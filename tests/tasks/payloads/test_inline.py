@@ -6,6 +6,7 @@ import gzip
 import io
 import os
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 import pydantic
@@ -195,8 +196,9 @@ def test_key_of_a_file_needs_no_cache_and_equals_that_of_its_reference(cache):
     assert key == fingerprint(Raw(to_json(note())))
 
 
-def test_stream_has_a_descriptor():
+def test_stream_has_a_descriptor_and_a_path():
     with note().open() as stream:
+        assert Path(stream.name).read_bytes() == CONTENT
         assert os.read(stream.fileno(), 100) == CONTENT
 
 
