@@ -17,6 +17,7 @@ from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.errors import StoreRejected
 from fogactors.features.actors.export import ActorSource
 from fogactors.features.actors.store import PREFIX, ActorStore, Batch
+from fogactors.features.limits.store import CANCELLED_KEYS, OVERRIDES
 from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.features.schedules.store import Schedule, ScheduleStore
 from fogactors.store.client import Store
@@ -47,6 +48,8 @@ def copy_plan(
     read = source.execute
     return {
         "paused queues": (copier.copy_pause, read("SMEMBERS", PAUSED_QUEUES)),
+        "limit overrides": (copier.copy_override, read("HKEYS", OVERRIDES)),
+        "cancelled limit keys": (copier.copy_cancelled_key, read("ZRANGE", CANCELLED_KEYS, 0, -1)),
         "tasks that hold results": (copier.copy_holds, read("KEYS", holder_key("*"))),
         "results": (copier.copy_result, read("KEYS", "fog:result:*")),
         "cancellations": (
@@ -139,6 +142,16 @@ class _Copier:
         except StoreRejected as error:
             text = f"cannot pause {queue.decode()} in the new store; use a Redis user that has the operator role"
             raise StoreRejected(f"{text}, or run `fogactors resume` first: {error}") from error
+
+    async def copy_override(self, name: bytes) -> None:
+        """Copy an override. It takes effect when a worker announces its limit."""
+        if await self._write("HGET", OVERRIDES, name) is None and (override := self._read("HGET", OVERRIDES, name)):
+            await self._write("HSET", OVERRIDES, name, override)
+
+    async def copy_cancelled_key(self, member: bytes) -> None:
+        """Copy the time of a key's cancellation. It is not converted, because tasks keep their clock offsets."""
+        if cancelled_at := self._read("ZSCORE", CANCELLED_KEYS, member):
+            await self._write("ZADD", CANCELLED_KEYS, "GT", cancelled_at, member)
 
     async def copy_set(self, key: bytes) -> None:
         await self._write("SADD", key, *self._read("SMEMBERS", key))

@@ -15,6 +15,8 @@ from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FogError
 from fogactors.features.access import redis_rules
 from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnReport, wake_channel
+from fogactors.features.limits.overrides import OverrideStore
+from fogactors.features.limits.store import CANCELLED_KEYS
 from fogactors.features.schedules.store import ScheduleStore
 from fogactors.features.steps.store import StepStore
 from fogactors.ops.export import copy_plan
@@ -85,6 +87,21 @@ async def test_compact_idempotency_keys_are_copied(target):
         for item in items:
             await copy(item)
     assert await target.claim("key", "second", ttl_s=1) == Claim("first", confirmed=False)
+
+
+async def test_limit_overrides_and_cancelled_keys_are_copied(target, raw):
+    source = Keyspace()
+    overrides = OverrideStore(local_store(source))
+    await overrides.set("shop", "charge", None, rate="1/s")
+    await overrides.set("shop", "charge", "acme", weight=3)
+    await overrides.cancel_key("shop", "tenant", "gone")
+    await OverrideStore(target).set("shop", "charge", "acme", weight=5)
+    for copy, items in copy_plan(source, target).values():
+        for item in items:
+            await copy(item)
+    assert [(each.rate, each.weight) for each in await OverrideStore(target).list()] == [("1/s", None), (None, 5)]
+    [(member, cancelled_at)] = raw.zrange(CANCELLED_KEYS, 0, -1, withscores=True)
+    assert cancelled_at == float(source.execute("ZSCORE", CANCELLED_KEYS, member))
 
 
 async def test_existing_values_and_their_ttl_take_precedence(target, raw):
