@@ -275,6 +275,8 @@ class _Queries:
         is_available = self._is_own & ~columns.due.between(lease.now, lease.horizon)
         if lease.prefix:
             is_available &= columns.id.startswith(lease.prefix)
+        if lease.excluded_suffix:
+            is_available &= ~columns.id.endswith(lease.excluded_suffix)
         first = sa.select(columns.id).where(is_available).order_by(columns.due, columns.created).limit(lease.limit)
         row_ids = self._connection.scalars(first.with_for_update(skip_locked=True)).all()
         if not row_ids:

@@ -104,6 +104,8 @@ class ServiceConnection:
         self.timings = DEFAULT_TIMINGS
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """The functions that finish background work while the client is still open. Each must have a timeout."""
+        self.is_forwarded: bool | None = None
+        """Whether an edge site forwards the service's work, or `None` if the service has never been connected."""
 
     @property
     def is_open(self) -> bool:
@@ -166,6 +168,7 @@ class ServiceConnection:
                     # Do not inherit the current trace or turn, because the connection outlives its first caller.
                     with traced(None), outside_turn():
                         state.client = await state.stack.enter_async_context(client or self._open_link())
+                    self.is_forwarded = state.client.is_forwarded
                 state.users += 1
 
     async def release(self) -> None:

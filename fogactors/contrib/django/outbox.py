@@ -143,6 +143,8 @@ class _Queries:
         available = self._rows.exclude(due__range=(lease.now, lease.horizon))
         if lease.prefix:
             available = available.filter(id__startswith=lease.prefix)
+        if lease.excluded_suffix:
+            available = available.exclude(id__endswith=lease.excluded_suffix)
         first = available.select_for_update(skip_locked=True).order_by("due", "created")
         row_ids = list(first.values_list("id", flat=True)[: lease.limit])
         if not row_ids:

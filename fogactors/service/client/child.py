@@ -63,6 +63,7 @@ from fogactors.wire.operations import CallRequest, CancelRequest, FlowRequest, W
 lazy from fogactors.features.flows.define import Flow
 lazy from fogactors.features.flows.model import ResultPage
 lazy from fogactors.features.flows.relayed import FlowOutline, RelayedSubmission, query_flow
+lazy from fogactors.service.client.direct import DirectClient
 lazy from fogactors.service.outbox.table import new_row_id
 lazy from fogactors.wire.operations import Cancellation, TaskStatus
 
@@ -300,7 +301,7 @@ async def perform(operation: ServiceOperation, client: Client) -> object:
             return await client.upload(operation.task_id, Raw(operation.references))
         case ReserveRow():
             await client.upload("", Raw(b""))  # This raises an error if the task may not use an outbox.
-            return new_row_id()
+            return new_row_id(is_central=isinstance(client, DirectClient) and not client.is_forwarded)
         case WaitForTask() | PeekResult() | SendSignal() | ReadStream() | FetchPayloads() | CancelRequest() | Where():
             return await _use_handle(operation, client)
         case ReserveFlow():

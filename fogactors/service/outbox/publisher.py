@@ -28,6 +28,7 @@ from fogactors.roles.background import OUTBOX_JOB
 from fogactors.service.background import CLEANUP_S, BackgroundJob
 from fogactors.service.client.direct import DirectClient
 from fogactors.service.outbox.table import (
+    CENTRAL_SUFFIX,
     LeasedRow,
     Queries,
     RowLease,
@@ -228,7 +229,9 @@ class OutboxPublisher:
         now = await self._connection.run(_store_time)
         prefix = await self._connection.run(_row_prefix)
         until = now + timings.outbox_lease_s
-        lease = RowLease(random_hex(16), now, until, horizon=until + 2 * QUERY_S, limit=BATCH, prefix=prefix)
+        horizon = until + 2 * QUERY_S
+        excluded = CENTRAL_SUFFIX if self._connection.is_forwarded else ""
+        lease = RowLease(random_hex(16), now, until, horizon, BATCH, prefix, excluded)
         rows = await self._query(lambda table: table.lease(lease))
         if not rows:
             return False

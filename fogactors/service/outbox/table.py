@@ -12,13 +12,19 @@ from fogactors.wire.messages import TaskMessage
 
 TABLE_NAME: Final = "fogactors_outbox"
 """The name of an outbox's table."""
+CENTRAL_SUFFIX: Final = "z"
+"""The last character of the ID of a row that no edge site may publish, even if it can reach the database.
+
+A site's gateway changes the ID of a task, so the handle of the row's writer would never receive the result.
+"""
 
 _prefixes: Final[dict[Process, str]] = {}
 
 
-def new_row_id() -> str:
+def new_row_id(*, is_central: bool = False) -> str:
     """Return a random primary key of 32 characters, which starts with `own_prefix()`."""
-    return own_prefix() + random_hex(10)
+    row_id = own_prefix() + random_hex(10)
+    return row_id[:-1] + CENTRAL_SUFFIX if is_central else row_id
 
 
 def own_prefix() -> str:
@@ -46,7 +52,8 @@ class RowLease(NamedTuple):
     """A request for the exclusive right to publish up to `limit` rows until the time `until`.
 
     A row is available unless its `due` is between `now` and `horizon`. No publisher postpones a row beyond the horizon,
-    so a later time shows that the clock has been set back. Only rows whose ID starts with `prefix` are leased.
+    so a later time shows that the clock has been set back. Only rows whose ID starts with `prefix` are leased,
+    except those whose ID ends with a nonempty `excluded_suffix`.
     """
 
     token: str
@@ -55,6 +62,7 @@ class RowLease(NamedTuple):
     horizon: float
     limit: int
     prefix: str = ""
+    excluded_suffix: str = ""
 
 
 class LeasedRow(NamedTuple):

@@ -19,6 +19,7 @@ from fogactors.features.flows.model import FlowHead
 from fogactors.features.flows.relayed import FlowOutline
 from fogactors.features.flows.returned import draft_nodes
 from fogactors.payloads.references import has_references
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import routes_of, tiers_of
 from fogactors.service.blocking.handle import BlockingHandle
 from fogactors.service.client.base import Client, offload_rejection
@@ -109,7 +110,14 @@ class OutboxWriter:
             raise offload_rejection(held.task, "use an outbox")
         if self._internals.is_relayed:  # Only the worker has the task's options, and the row counts as the worker's.
             return from_json(channel.request(ReserveRow(), self._service.name), str)
-        return new_row_id()
+        return new_row_id(is_central=self._is_central())
+
+    def _is_central(self) -> bool:
+        """Return whether this process is known not to be at an edge site. Every site runs `fogactors up`."""
+        is_forwarded = self._internals.connection.is_forwarded
+        if is_forwarded is not None:
+            return not is_forwarded
+        return not (self._settings.uses_up or self._settings.is_unconfigured)
 
     @contextmanager
     def _drafting_task[R](self, row_id: str, call: TaskCall[R]) -> Generator[_Draft[R]]:
@@ -173,9 +181,13 @@ class OutboxWriter:
         return self._router.route(copy(task)).origin or ""
 
     @cached_property
-    def _router(self) -> TaskRouter:
+    def _settings(self) -> Settings:
         # `Service.settings` is not suitable, because it waits for `fogactors up` to start.
-        settings = remote_hosts[0].settings if remote_hosts else self._internals.load_settings()
+        return remote_hosts[0].settings if remote_hosts else self._internals.load_settings()
+
+    @cached_property
+    def _router(self) -> TaskRouter:
+        settings = self._settings
         return TaskRouter(tiers_of(settings), routes_of(settings, self._service.name), settings.bus.max_time_limit_s)
 
 

@@ -32,6 +32,8 @@ from fogactors.contrib.sqlalchemy import AsyncOutbox, Outbox
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ConfigError, NoTierFits, TaskDefinitionError, UsageError
 from fogactors.payloads.index import OUTBOXES
+from fogactors.service.client.direct import DirectClient
+from fogactors.service.outbox.publisher import OutboxPublisher
 from fogactors.service.outbox.table import new_row_id
 from fogactors.util.clock import unix_time, utc_now
 from fogactors.util.timings import Timings
@@ -111,6 +113,19 @@ async def test_process_in_memory_leaves_the_rows_of_other_processes(app: App, us
         await handle.result(TIMEOUT_S)
     assert app.runs == ["own"]
     assert [(row.id, row.attempts) for row in await app.rows()] == [("0" * 32, 0)]
+
+
+async def test_site_leaves_the_rows_that_the_center_has_written(app: App, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("FOGACTORS_BUS__URL", "amqp://127.0.0.1:1")
+        patch.setenv("FOGACTORS_STORE__URL", "redis://127.0.0.1:1")
+        patch.setattr(OutboxPublisher, "wake", lambda _: None)
+        central = await app.commit(app.echo.call("central"))
+    monkeypatch.setattr(DirectClient, "is_forwarded", True)
+    async with app.service.testing():
+        await (await app.commit(app.echo.call("local"))).result(TIMEOUT_S)
+    assert app.runs == ["local"]
+    assert [(row.task_id, row.attempts) for row in await app.rows()] == [(central.id, 0)]
 
 
 async def test_only_committed_work_runs(app: App):
