@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar, Union, cast
 import msgspec
 from msgspec import UNSET, Raw, Struct, defstruct
 
-from fogactors.errors import ConfigError, TaskDefinitionError
+from fogactors.errors import ConfigError, StoreError, TaskDefinitionError
 from fogactors.wire.advice import orm_advice, parameter_advice
 from fogactors.wire.aliases import expand_aliases
 from fogactors.wire.arrays import is_array
@@ -268,13 +268,14 @@ class Decoder(Deferred[Codec]):
 
         Raises:
             BAD_VALUE: The value is not JSON serializable, does not match the annotation, or would change when decoded.
+            StoreFull: The value has a file, and the cache has no space for it.
         """
         codec = self.get()
         if codec.annotation is Any:
             return encode_untyped(value)
         try:
             return codec.encode("result", value)
-        except ValueChanged, TypeError, RecursionError:
+        except ValueChanged, TypeError, RecursionError, StoreError:
             raise
         except Exception as error:  # A user's validator may raise any error.
             raise ValueError(f"the result does not match the return annotation: {reason(error)}") from error

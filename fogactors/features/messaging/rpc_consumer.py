@@ -316,7 +316,7 @@ class ServerActor(ConcurrentConsumer):
             return info
         try:
             return Raw(self._handler.result_codec.encode_result(value))
-        except BAD_VALUE as error:
+        except (*BAD_VALUE, StoreError) as error:
             text = f"{self._handler.name} ran, but its reply cannot be encoded: {reason(error)}"
             self._report_failure(request, text)
             return ErrorInfo(type=BAD_REPLY, message=text)

@@ -18,6 +18,7 @@ from msgspec import Raw
 from fogactors import Durable, File, TaskArgumentError, chain
 from fogactors.extend import from_untrusted_json
 from fogactors.features.actors import turn
+from fogactors.payloads.cache import Cache
 from fogactors.payloads.references import MAX_INLINE_BYTES, describe, iter_untrusted, safe_name
 from fogactors.tasks.history import records_of_task
 from fogactors.wire.arrays import array_to_bytes
@@ -25,7 +26,7 @@ from fogactors.wire.calls import fingerprint, to_json
 from fogactors.wire.notes import keep_notes
 from fogactors.wire.requests import request_fingerprint
 from fogactors.wire.secrets import Secrets
-from tests.tasks.payloads.support import clear_cache, parts
+from tests.tasks.payloads.support import clear_cache, limit_disk, parts
 
 CONTENT = b"for the task only"
 ENCODED = base64.b64encode(CONTENT)
@@ -160,6 +161,29 @@ async def test_files_of_a_flow_do_not_count_toward_its_actors_turn(service, read
     async with service.testing():
         flow = service.flow(await Clerk.ref("a").ask(Clerk.send))
         assert await flow.result(30) == "00" * MAX_INLINE_BYTES
+
+
+@pytest.mark.asyncio
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    "wrap", [lambda file: file, Page, lambda file: Form(scan=file)], ids=["file", "class", "model"]
+)
+async def test_returned_file_waits_for_disk_space(service, cache, monkeypatch, wrap):
+    runs = []
+
+    @service.task
+    async def create() -> type(wrap(note())):
+        runs.append(1)
+        return wrap(note())
+
+    async with service.testing():
+        with monkeypatch.context() as patch:
+            limit_disk(patch, cache, 0.00001)
+            patch.setattr(Cache, "check_capacity", lambda *_: None)
+            handle = await create.submit()
+            await asyncio.sleep(5)
+        result = await handle.result(60)
+        assert (getattr(result, "scan", result).path.read_bytes(), runs) == (CONTENT, [1])
 
 
 @pytest.mark.asyncio
