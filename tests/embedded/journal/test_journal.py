@@ -287,7 +287,7 @@ async def test_locked_journal_is_rejected(tmp_path):
             await Journal.open(tmp_path).__aenter__()
 
 
-@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+@pytest.mark.parametrize("version", [5, VERSION + 1])
 async def test_journal_of_another_version_is_not_mistaken_for_damaged(tmp_path, version):
     with closing(sqlite3.connect(tmp_path / NAME)) as connection:
         connection.executescript(f"CREATE TABLE other (value); PRAGMA user_version = {version}")

@@ -42,6 +42,7 @@ async def test_every_data_command_in_acls_is_implemented():
         "exec",
         "multi",
         "publish",
+        "setnx",  # Only `raise_format` uses it, which skips the embedded store.
         "subscribe",
     }
 
