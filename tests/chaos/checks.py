@@ -50,6 +50,7 @@ PERMANENT_KEYS = (
     "fog:history:",
     "fog:dlq:",
     "fog:schedule:",
+    "fog:format",
     "fog:beats",
     "fog:nodes",
     "fog:cancelled",

@@ -321,7 +321,7 @@ def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Pa
     assert err == (Mentions(data, first.pid, "--data", "--memory"))
 
 
-@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+@pytest.mark.parametrize("version", [5, VERSION + 1])
 def test_data_of_another_version_is_rejected_and_left_unchanged(tmp_path: Path, version: int):
     path = tmp_path / NAME
     with closing(sqlite3.connect(path)) as connection:
