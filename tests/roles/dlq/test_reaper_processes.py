@@ -25,6 +25,7 @@ from fogactors.features.deadletters.stream import UPDATE_TYPE
 from fogactors.store import Store
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire.codec import decode
+from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
@@ -64,6 +65,19 @@ def unbound(services: Services, exchange: str) -> Iterator[None]:
         yield
     finally:
         services.api("POST", place, {"routing_key": ""})
+
+
+@contextmanager
+def without_repairs(services: Services) -> Iterator[Services]:
+    """Provide a broker user that may not declare the shared topology, so that a reaper cannot restore a binding."""
+    name, password = f"reaper-{uuid4().hex}", uuid4().hex
+    permissions = {"configure": r"^ctl\.", "write": ".*", "read": ".*"}
+    services.api("PUT", f"/users/{name}", {"password": password, "tags": "management"})
+    try:
+        services.api("PUT", f"/permissions/{quote(services.vhost, safe='')}/{name}", permissions)
+        yield services.as_user(name, password)
+    finally:
+        services.api("DELETE", f"/users/{name}")
 
 
 async def in_index(store: Store, id_: str, **wanted: object) -> None:
@@ -106,7 +120,7 @@ async def deliveries(bus: Bus) -> int:
     return found[0].delivery_count or 0
 
 
-async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
+async def killed_holding(fog: Fog, bus: Bus, count: int, services: Services, **env: str) -> None:
     """Kill each reaper as soon as it holds the only entry in `dlq`, until `count` holders have been killed.
 
     The count comes from the broker, because the broker chooses which reaper receives the entry next.
@@ -120,7 +134,7 @@ async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
         ready = list[Command]()
         for n in range(missing):
             while len(ready) < min(AHEAD, missing - n):
-                ready.append(fog.start("run", "dlq-reaper", **env))
+                ready.append(fog.start("run", "dlq-reaper", services=services, **env))
             await ready[0].line(" is up ")
             await eventually(held, "one of them holds it")
             ready.pop(0).kill9()
@@ -130,14 +144,14 @@ async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
 
 async def test_dead_letter_is_not_lost_when_the_reaper_is_killed_25_times(fog):
     """Reapers are killed first before the stream write and then after it, where each one leaves a duplicate."""
-    id_ = f"lost-{uuid4().hex}"
+    id_ = TaskIds().new()  # With a custom ID, a reaper would read the whole stream before it writes.
     policy = {"DLQ__WORKER_LOST__REPLAY_AFTER_S": "1"}
     async with own_index(fog) as store, connected(fog.services) as bus:
-        with unbound(fog.services, "retry.1"):
+        with unbound(fog.services, "retry.1"), without_repairs(fog.services) as limited:
             with unbound(fog.services, DLQ_STREAM):
                 await lost_task(bus, id_)
-                await killed_holding(fog, bus, KILLS // 2, **policy)
-            await killed_holding(fog, bus, KILLS - KILLS // 2, **policy)
+                await killed_holding(fog, bus, KILLS // 2, limited, **policy)
+            await killed_holding(fog, bus, KILLS - KILLS // 2, limited, **policy)
         last = await fog.role("dlq-reaper", **policy)
         await in_index(store, id_, state="replayed", generation=0)
 
