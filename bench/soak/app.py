@@ -196,7 +196,10 @@ class Features:
             since = await ctx.step("start", now)
             await ctx.sleep("pause", DELAY_S)
             record(Ran(op, "waiting", MACHINE, since))
-            signaled = await ctx.wait_for("data", bytes, timeout=SIGNAL_TIMEOUT_S)
+            try:
+                signaled = await ctx.wait_for("data", bytes, timeout=SIGNAL_TIMEOUT_S)
+            except TimeoutError:  # A submission that raised an error may still have arrived, and gets no signal.
+                return b"no signal"
             return signaled + await ctx.run("child", features.in_thread.call(op))
 
         # A turn can run twice, so it reports through a task, which is published only if the turn commits.
