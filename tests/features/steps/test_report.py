@@ -69,6 +69,7 @@ async def test_wait_of_a_cancelled_task_is_abandoned():
         assert await states(handle) == [("signal", "verdict", "abandoned")]
 
 
+@pytest.mark.real_time
 async def test_history_shows_a_suspended_task_as_waiting():
     async with shop.testing(history=True) as fog:
         handle = await review.submit()
